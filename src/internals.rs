@@ -27,7 +27,8 @@ pub use crate::node::driver::{
     stuck_worker_error,
 };
 pub use crate::remote::{
-    Client, ClientFrame, ClientHost, ClientTick, MemberFrame, MemberMessage, RelayedWrite,
+    ACKNOWLEDGE_ALL, Client, ClientFrame, ClientHost, ClientTick, LinkStream, MAX_WINDOW_BYTES,
+    MemberFrame, MemberMessage, RelayedWrite, whole_frame,
 };
 pub use crate::replication::consensus::{Consensus, ConsensusInit, RaftRole, Ticket};
 pub use crate::replication::envelope::{

@@ -269,6 +269,7 @@ mod mvcc;
 mod node;
 mod remote;
 mod replication;
+mod send_window;
 #[cfg(any(test, feature = "internals"))]
 mod simulated_disk;
 mod state_machine;

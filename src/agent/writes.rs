@@ -34,6 +34,10 @@ use crate::error::{Error, ErrorKind};
 use crate::state_machine::{Command, CommandResponse, MAX_WINDOW, decode_command, set_header};
 use crate::time::Instant;
 
+/// A write is sent again after a retry interval for each of these bytes, up to a maximum.
+const BYTES_PER_RETRY_INTERVAL: usize = 4 << 10;
+const MAX_SIZE_FACTOR: u32 = 15;
+
 /// The maximum time for which a write stays pending, even if its caller's deadline is later.
 ///
 /// Without this limit, one write could block others forever: the window has [`MAX_WINDOW`] slots
@@ -231,17 +235,19 @@ impl PendingWrites {
         batch
     }
 
-    /// Takes out the callers' writes that were not sent to this leader, because the disks are full.
-    pub fn refuse_unsent(&mut self, route: u64, reason: &str) -> Vec<(WriteOwner, Response)> {
+    /// Takes out the callers' writes that were not sent to this leader, and that do not fit.
+    pub fn refuse_unsent(
+        &mut self,
+        route: u64,
+        reason: &str,
+        fits: impl Fn(&Bytes) -> bool,
+    ) -> Vec<(WriteOwner, Response)> {
         let is_refused = |pending: &mut PendingWrite| {
-            pending.owner.is_caller()
-                && !pending.is_sent_on(route)
-                // The log has a reserve for them. Those of clients are writes of callers here.
-                && !Command::encoded_is_renewal(&pending.payload)
+            pending.owner.is_caller() && !pending.is_sent_on(route) && !fits(&pending.payload)
         };
         let unsent = self.window.iter_mut().skip(self.next_unsent);
         let refused = unsent.filter_map(|slot| slot.take_if(is_refused)).map(|pending| {
-            let error = Error::new(ErrorKind::NoSpace, format!("{reason}: free some space"));
+            let error = Error::full_disk(reason);
             let is_unknown = pending.attempts > 0;
             let error = if is_unknown { error.with_unknown_outcome() } else { error };
             (pending.owner, Response::Failed(error))
@@ -268,7 +274,10 @@ impl PendingWrites {
         self.resend(|pending| {
             // Exponential backoff: more copies do not make a slow leader faster.
             let factor = 1 << pending.attempts.saturating_sub(1).min(5);
-            let timeout = cx.agent_settings().retry_interval * factor;
+            // A large write takes long on a slow link, and each copy of it would enter the log.
+            let size_factor = u32::try_from(pending.payload.len() / BYTES_PER_RETRY_INTERVAL);
+            let size_factor = size_factor.unwrap_or(u32::MAX).clamp(1, MAX_SIZE_FACTOR);
+            let timeout = cx.agent_settings().retry_interval * factor * size_factor;
             !pending.is_postponed
                 && pending.sent.is_some_and(|(_, sent_at)| cx.now().since(sent_at) >= timeout)
         });

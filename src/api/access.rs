@@ -34,7 +34,7 @@ use crate::state_machine::{Command, Restriction};
 /// - A lease that a client has granted belongs to the client's name. Only clients with that name,
 ///   and those that may write all keys, see it.
 /// - The owner may always revoke its lease, and release the locks and claims that the
-///   lease holds, even after it has lost the access to these keys. In any other way, it can read or
+///   lease holds, even after it has lost the access to these keys. Otherwise, it can read or
 ///   change a key of its lease only within its access.
 /// - Only a client that may write all keys can choose the id of a lease. Otherwise it could own a
 ///   lease that another party takes for its own.

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use super::call::{Method, Steps, SubmitContext, Submitted};
 use super::operation::{Operation, Target};
-use super::quota;
 use super::response::{DeleteResponse, PutResponse};
 use super::scope::Scope;
 use super::txn::{OpMethod, mismatch_error};
 use crate::api::Store;
 use crate::backend::Limits;
+use crate::backend::quota;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
 use crate::mvcc::KeyRange;

@@ -40,7 +40,6 @@ mod members;
 #[expect(private_bounds, reason = "no user implements these traits")]
 pub(crate) mod operation;
 pub(crate) mod queue;
-mod quota;
 #[expect(private_bounds, reason = "no user implements these traits")]
 mod read;
 pub(crate) mod response;
@@ -78,7 +77,6 @@ pub(crate) use member_names::member_names;
 pub use members::{MemberWatcher, Members};
 pub use operation::Operation;
 pub use queue::{Enqueue, EnqueueResponse, QueueItem};
-pub(crate) use quota::is_at_quota;
 pub use read::{Get, GetQuery, RangeRead};
 pub use response::{
     CompactResponse, DeleteResponse, GetResponse, GrantResponse, HashResponse, Header,

@@ -34,17 +34,27 @@ struct ScopeBounds {
     prefix: Bytes,
     /// Its keys include the prefix.
     access: Option<Arc<Access>>,
+    /// The name under which the writes of the handle wait for their turn.
+    share: Option<Bytes>,
 }
 
 impl Scope {
-    fn new(prefix: Bytes, access: Option<Arc<Access>>) -> Self {
-        let has_bounds = !prefix.is_empty() || access.is_some();
-        Self { bounds: has_bounds.then(|| Arc::new(ScopeBounds { prefix, access })) }
+    fn new(prefix: Bytes, access: Option<Arc<Access>>, share: Option<Bytes>) -> Self {
+        let has_bounds = !prefix.is_empty() || access.is_some() || share.is_some();
+        Self { bounds: has_bounds.then(|| Arc::new(ScopeBounds { prefix, access, share })) }
+    }
+
+    pub(super) fn with_share(&self, name: Bytes) -> Self {
+        Self::new(self.lease_scope(), self.access().cloned(), Some(name))
+    }
+
+    pub(super) fn share(&self) -> Option<Bytes> {
+        self.bounds.as_ref()?.share.clone()
     }
 
     /// Returns a narrower scope: the prefix of this one, followed by `prefix`.
     pub(crate) fn nested(&self, prefix: Bytes) -> Self {
-        Self::new(self.add_prefix(prefix), self.access().cloned())
+        Self::new(self.add_prefix(prefix), self.access().cloned(), self.share())
     }
 
     /// Returns this scope with only what `access` allows too. Its keys lack the prefix.
@@ -54,7 +64,7 @@ impl Scope {
             Some(outer) => outer.narrowed(&access),
             None => access,
         };
-        Self::new(self.lease_scope(), Some(Arc::new(access)))
+        Self::new(self.lease_scope(), Some(Arc::new(access)), self.share())
     }
 
     /// Returns whether the scope is the whole store.

@@ -107,6 +107,24 @@ impl Store {
         self.with_scope(self.scope.restricted(access))
     }
 
+    /// Returns a handle whose writes get a share of their own when the node is busy.
+    ///
+    /// All names get equal shares of the cost of the writes, and so do the handles without a name
+    /// together. Use this if one node serves several tenants. On a [client](crate::client), it has
+    /// no effect: the member uses the name of the client.
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let import = store.with_share("import");
+    /// import.put("archive/1", vec![0; 900_000]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_share(&self, name: impl IntoBytes) -> Self {
+        self.with_scope(self.scope.with_share(name.into_bytes()))
+    }
+
     /// Returns a handle whose values have the type `T` and are stored as JSON.
     ///
     /// See [`TypedStore`](crate::typed::TypedStore).

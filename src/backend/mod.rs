@@ -4,6 +4,7 @@
 //! client that is connected to a cluster (`remote/`). The crate `quorate-sim` runs both without
 //! threads. The same handles therefore work in all of them.
 
+pub mod quota;
 mod request;
 
 use std::time::Duration;
@@ -147,8 +148,8 @@ pub struct Submission {
     pub request: Request,
     /// After this time, a request that waits for other members fails.
     pub timeout: Duration,
-    /// On a node, the name of the client for which the request is made.
-    pub client: Option<Bytes>,
+    /// See [`Store::with_share`](crate::Store::with_share).
+    pub share: Option<Bytes>,
     pub response: ResponseSender,
 }
 
@@ -156,7 +157,7 @@ impl Submission {
     /// Returns a submission, and the receiver of its response.
     pub fn new(request: Request, timeout: Duration) -> (Self, oneshot::Receiver<Result<Response>>) {
         let (response, receiver) = oneshot::channel();
-        (Self { request, timeout, client: None, response }, receiver)
+        (Self { request, timeout, share: None, response }, receiver)
     }
 }
 

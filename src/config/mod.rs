@@ -30,6 +30,8 @@ const DEFAULT_RETAIN_BYTES: u64 = 64 << 20;
 /// The default of [`Config::voters`] for a node with seeds.
 const DEFAULT_VOTERS: usize = 3;
 
+const MAX_DISK_MARGIN_BYTES: u64 = 16 << 20;
+
 /// The file system for the data. `None` means the file system of the operating system.
 #[derive(Clone, Default)]
 pub(crate) struct VfsSetting(pub(crate) Option<Arc<dyn Vfs>>);
@@ -125,6 +127,11 @@ impl Config {
     /// interval, two members are less likely to choose the same timeout.
     pub(crate) fn tick(&self) -> Duration {
         self.heartbeat_interval / TICKS_PER_HEARTBEAT
+    }
+
+    /// Returns the space that a disk keeps free for the writes on their way, and for cleaning up.
+    pub(crate) fn disk_margin_bytes(&self) -> u64 {
+        self.segment_bytes.saturating_mul(4).min(MAX_DISK_MARGIN_BYTES)
     }
 
     /// Returns the minimum TTL of a lease.

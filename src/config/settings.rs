@@ -327,7 +327,8 @@ define_config! {
 
     /// Sets the size of each log file.
     ///
-    /// The disk space of old entries is freed one file at a time.
+    /// The disk space of old entries is freed one file at a time. A member also keeps four times
+    /// this size free on its [disk](crate::Status::disk_full), but at most 16 MiB.
     /// Default: 16 MiB. Minimum: 64 KiB. Maximum: 1 GiB.
     segment_bytes(u64): u64 = 16 << 20, range (64 << 10, 1 << 30);
 
@@ -397,7 +398,8 @@ define_config! {
     /// history may use more than a sixteenth of the [quota](Self::quota_bytes) only if the live
     /// data leaves enough space.
     ///
-    /// To keep all history, set [`retain_all`](Self::retain_all) instead.
+    /// A member whose [disk](crate::Status::disk_full) is nearly full compacts further. To keep all
+    /// history, set [`retain_all`](Self::retain_all) instead.
     /// Default: 64 MiB. Minimum: 64 KiB.
     retain_bytes(u64): Option<u64> = None, range (64 << 10, u64::MAX);
 

@@ -163,6 +163,11 @@ impl Error {
         Self::new(ErrorKind::Io, message).because(cause)
     }
 
+    pub(crate) fn full_disk(reason: &str) -> Self {
+        let cause = std::io::Error::new(std::io::ErrorKind::StorageFull, "free some space");
+        Self::new(ErrorKind::NoSpace, reason).because(cause)
+    }
+
     pub(crate) fn compacted(asked: Revision, compacted: Revision) -> Self {
         Self::new(
             ErrorKind::Compacted(compacted),
@@ -330,7 +335,8 @@ impl Error {
     ///
     /// Writes also fail if the disk of this member is full, which
     /// [`Status::disk_full`](crate::Status::disk_full) shows, or if no majority of the members has
-    /// room on its disk. Until there is room, only reads and lease renewals work.
+    /// room on its disk. On a node, such an error has an [`io_error`](Self::io_error). Deletions,
+    /// compactions and locks still work, unless other files have taken the last space.
     pub fn is_no_space(&self) -> bool {
         self.0.kind == ErrorKind::NoSpace
     }

@@ -34,6 +34,8 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
     /// Returns the size of the files.
     fn file_bytes(&self) -> u64;
 
+    fn largest_file_bytes(&self) -> u64;
+
     /// Returns the number of steps in which the scrub checks all files once.
     fn scrub_steps(&self) -> u64;
 

@@ -1,7 +1,7 @@
 //! A connector for a client in the process of its members, with functions that inject faults.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
 use crate::remote::{Connector, Link};
@@ -28,8 +28,7 @@ use crate::sync::{Mutex, Parker, Unparker, thread};
 #[derive(Clone)]
 pub struct LocalConnector {
     accept: Arc<dyn Fn() -> Link + Send + Sync>,
-    /// The last link that the client has opened.
-    current: Arc<Mutex<Option<Arc<LocalLinkControl>>>>,
+    links: Arc<Mutex<Vec<Weak<LocalLinkControl>>>>,
 }
 
 /// The faults of one link, and the waker of its thread.
@@ -42,12 +41,12 @@ struct LocalLinkControl {
 impl LocalConnector {
     /// Creates a connector for one client. `accept` returns the member's end of each new link.
     pub fn new(accept: impl Fn() -> Link + Send + Sync + 'static) -> Self {
-        Self { accept: Arc::new(accept), current: Arc::default() }
+        Self { accept: Arc::new(accept), links: Arc::default() }
     }
 
     /// Ends the current link, like a connection that is reset. The client opens another one.
     pub fn cut(&self) {
-        if let Some(link) = &*self.current.lock() {
+        for link in self.links.lock().iter().filter_map(Weak::upgrade) {
             link.is_cut.store(true, Ordering::SeqCst);
             link.unparker.unpark();
         }
@@ -57,7 +56,7 @@ impl LocalConnector {
     ///
     /// The client opens another link after an election timeout.
     pub fn mute(&self) {
-        if let Some(link) = &*self.current.lock() {
+        for link in self.links.lock().iter().filter_map(Weak::upgrade) {
             link.is_muted.store(true, Ordering::SeqCst);
         }
     }
@@ -70,7 +69,10 @@ impl Connector for LocalConnector {
         let (is_cut, is_muted) = (AtomicBool::new(false), AtomicBool::new(false));
         let unparker = parker.unparker().clone();
         let control = Arc::new(LocalLinkControl { is_cut, is_muted, unparker });
-        *self.current.lock() = Some(Arc::clone(&control));
+        let mut links = self.links.lock();
+        links.retain(|link| link.strong_count() > 0);
+        links.push(Arc::downgrade(&control));
+        drop(links);
         let thread = thread::Builder::new().name("local-link".to_owned());
         // If the thread cannot be started, both ends are dropped, and the client tries again.
         drop(thread.spawn(move || control.carry(client, member, &parker)));

@@ -287,7 +287,7 @@ impl LogQueue {
     fn return_log(
         &self,
         shared: &NodeShared,
-        log: OpenLog,
+        mut log: OpenLog,
         result: Result<LogRoom>,
         update: impl FnOnce(&mut LogQueueState, LogRoom),
     ) -> Result<LogRoom> {
@@ -302,7 +302,11 @@ impl LogQueue {
             // Push the report before unlocking. Otherwise another thread could use the log and push
             // a newer report first.
             let report = is_newly_full.map(Input::DiskFull);
-            report.into_iter().for_each(|report| shared.mailbox.push_report(report));
+            log.0
+                .take_space_report()
+                .into_iter()
+                .chain(report)
+                .for_each(|report| shared.mailbox.push_report(report));
         }
         let is_closed = state.is_closing || result.is_err();
         let closed = if is_closed { Some(log) } else { state.log.replace(log) };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::api::is_at_quota;
+use crate::backend::quota::is_at_quota;
 use crate::format::Format;
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::membership::MemberState;
@@ -170,11 +170,11 @@ pub struct Status {
     /// This happens if the sender or this member has lost its disk, and shortly after a change of
     /// the members.
     pub dropped_identities: u64,
-    /// Whether the disk of the log is full, so that this member takes no new entries.
+    /// Whether a disk of this member has no room for more data.
     ///
-    /// The member continues by itself when there is room again. Until then, writes through it fail
-    /// with [`is_no_space`](crate::Error::is_no_space), and only its serializable reads are certain
-    /// to work. A leader transfers its leadership to a member with room.
+    /// A member keeps room for its next snapshot, and [a margin](crate::Config::segment_bytes).
+    /// Writes that add data then fail with [`is_no_space`](crate::Error::is_no_space), until a
+    /// deletion, a compaction or the operator has freed space.
     ///
     /// This is also true while too many new values wait for a snapshot that fails or is slow.
     pub disk_full: bool,

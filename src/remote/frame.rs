@@ -1,11 +1,11 @@
 //! The frames of a link, and the limits that both ends know.
 //!
-//! A frame is its length in 4 bytes, little-endian, and a value in the compact format of
-//! `codec.rs`. The transport protects the bytes, so a frame has no checksum.
+//! A frame is a value in the compact format of `codec.rs`, and `stream.rs` carries it. The
+//! transport protects the bytes, so a frame has no checksum.
 
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 
 use crate::backend::{Limits, Response};
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode};
@@ -17,9 +17,6 @@ use crate::managed_lease::LeaseState;
 use crate::mvcc::{Event, EventFilter, KeyRange, Position};
 use crate::state_machine::LeaseKeys;
 use crate::state_machine::txn::MAX_DEPTH;
-
-/// The size of the length before each frame.
-const LENGTH_BYTES: usize = 4;
 
 /// What a frame of a client may contain in addition to the largest request.
 pub(super) const FRAME_OVERHEAD_BYTES: usize = 256;
@@ -110,7 +107,7 @@ impl_encode!(struct RelayedWrite { origin, sequence, watermark, timeout, is_phys
 #[derive(Debug)]
 pub struct MemberFrame {
     pub term: Term,
-    /// The revision of the member. The message contains nothing newer.
+    /// The revision of the member. The message contains nothing newer. It never falls in a lane.
     pub revision: Revision,
     pub message: MemberMessage,
 }
@@ -126,6 +123,8 @@ pub enum MemberMessage {
         cluster: ClusterId,
         member: NodeId,
         limits: Limits,
+        /// The number of links that the member has.
+        clients: u64,
     },
     /// The member does not serve the client, and closes the link.
     Refused(Error),
@@ -137,6 +136,7 @@ pub enum MemberMessage {
         has_leader: bool,
         /// The watchers that wait for a page have no events up to this revision. 0 if unknown.
         watched: Revision,
+        clients: u64,
     },
     /// The response to `OpenOrigin`.
     Origin(Response),
@@ -158,9 +158,9 @@ pub enum MemberMessage {
 }
 
 impl_encode!(enum MemberMessage {
-    1: Welcome { format, cluster, member, limits },
+    1: Welcome { format, cluster, member, limits, clients },
     2: Refused(error),
-    3: Pong { number, is_current, has_leader, watched },
+    3: Pong { number, is_current, has_leader, watched, clients },
     4: Origin(response),
     5: Written { sequence, response },
     6: Reply { id, response },
@@ -221,75 +221,28 @@ impl Encode for Response {
 }
 
 impl ClientFrame {
-    /// Decodes a frame without its length.
     pub fn decode(frame: Bytes) -> Result<Self, Malformed> {
         decode_all(ByteReader::new(frame), "frame of a client")
     }
 
-    pub fn write_to(&self, out: &mut BytesMut) {
-        write_frame(self, out);
+    #[cfg(any(test, feature = "internals"))]
+    pub fn encode(&self) -> Bytes {
+        let mut out = bytes::BytesMut::new();
+        self.encode_to(&mut out);
+        out.freeze()
     }
 }
 
 impl MemberFrame {
-    /// Decodes a frame without its length.
     pub fn decode(frame: Bytes) -> Result<Self, Malformed> {
         // A repeated response contains that of a transaction.
         decode_all(ByteReader::with_limits(frame, usize::MAX, MAX_DEPTH + 2), "frame of a member")
     }
 
-    pub fn write_to(&self, out: &mut BytesMut) {
-        write_frame(self, out);
-    }
-}
-
-fn write_frame(frame: &impl Encode, out: &mut BytesMut) {
-    let start = out.len();
-    out.put_bytes(0, LENGTH_BYTES);
-    frame.encode_to(out);
-    let len = u32::try_from(out.len() - start - LENGTH_BYTES).expect("frames have limits");
-    out[start..start + LENGTH_BYTES].copy_from_slice(&len.to_le_bytes());
-}
-
-/// The received bytes of a link that are not processed yet.
-#[derive(Debug, Default)]
-pub(super) struct FrameReader {
-    buffer: BytesMut,
-}
-
-impl FrameReader {
-    pub(super) fn push(&mut self, bytes: &[u8]) {
-        self.buffer.extend_from_slice(bytes);
-    }
-
-    pub(super) fn buffered(&self) -> usize {
-        self.buffer.len()
-    }
-
-    /// Returns whether [`next`](Self::next) needs more bytes.
-    pub(super) fn is_incomplete(&self, max_bytes: usize) -> bool {
-        self.next_len().is_none_or(|len| len <= max_bytes && self.buffered() < LENGTH_BYTES + len)
-    }
-
-    fn next_len(&self) -> Option<usize> {
-        self.buffer.first_chunk().map(|len| u32::from_le_bytes(*len) as usize)
-    }
-
-    /// Returns the next frame if it is complete. Fails as soon as it is known to be too large.
-    pub(super) fn next(&mut self, max_bytes: usize) -> Result<Option<Bytes>, Malformed> {
-        let Some(len) = self.next_len().filter(|_| !self.is_incomplete(max_bytes)) else {
-            return Ok(None);
-        };
-        if len > max_bytes {
-            return Err(Malformed { what: "length of a frame" });
-        }
-        // A copy, because a key in a slice would keep the whole buffer in memory.
-        let frame = Bytes::copy_from_slice(&self.buffer[LENGTH_BYTES..][..len]);
-        self.buffer.advance(LENGTH_BYTES + len);
-        if self.buffer.is_empty() {
-            // An idle link holds no buffer.
-            self.buffer = BytesMut::new();
-        }
-        Ok(Some(frame))
+    #[cfg(any(test, feature = "internals"))]
+    pub fn encode(&self) -> Bytes {
+        let mut out = bytes::BytesMut::new();
+        self.encode_to(&mut out);
+        out.freeze()
     }
 }

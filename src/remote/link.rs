@@ -23,7 +23,9 @@ const IDLE_TIMEOUTS: u32 = 10;
 ///
 /// impl Connector for Dialer {
 ///     fn open(&self, link: Link) {
-///         std::thread::spawn(move || match std::net::TcpStream::connect("store.internal:7001") {
+///         let members = ["a.internal:7001", "b.internal:7001", "c.internal:7001"];
+///         let address = members[link.position() % members.len()];
+///         std::thread::spawn(move || match std::net::TcpStream::connect(address) {
 ///             Ok(stream) => carry(link, stream),
 ///             Err(error) => link.fail(error),
 ///         });
@@ -32,10 +34,11 @@ const IDLE_TIMEOUTS: u32 = 10;
 /// # fn carry(_: Link, _: std::net::TcpStream) {}
 /// ```
 pub trait Connector: Send + Sync + 'static {
-    /// Connects a link to the next member, in the background. It must not block.
+    /// Connects a link to the member at its [position](Link::position). It must not block.
     ///
     /// The client calls this whenever it has given up its previous link, with pauses if that
-    /// happens often. So try all members in turn, and begin at a random one.
+    /// happens often. From time to time, it also opens a short second link, to look for a member
+    /// with fewer clients.
     fn open(&self, link: Link);
 }
 
@@ -67,6 +70,7 @@ pub trait Connector: Send + Sync + 'static {
 pub struct Link {
     /// `None` after a panic.
     end: Option<Box<dyn LinkEnd>>,
+    position: usize,
 }
 
 /// The end of a link on a client or on a member. See [`Link`] for the methods.
@@ -94,7 +98,19 @@ impl LinkFailure {
 
 impl Link {
     pub(super) fn new(end: impl LinkEnd + 'static) -> Self {
-        Self { end: Some(Box::new(end)) }
+        Self { end: Some(Box::new(end)), position: 0 }
+    }
+
+    pub(super) fn at(self, position: usize) -> Self {
+        Self { position, ..self }
+    }
+
+    /// Returns the member to connect to: a position in the list of addresses, modulo its length.
+    ///
+    /// A client begins at a random position, and continues at the next one if a link fails. Behind
+    /// a load balancer, a connector can ignore it. On a member, it is 0.
+    pub fn position(&self) -> usize {
+        self.position
     }
 
     /// Passes bytes from the other end, in pieces of any size.

@@ -5,7 +5,7 @@
 //!            agent                                     one for each client
 //! ```
 //!
-//! A client has one link at a time, to any member. It keeps everything that outlives a link: its
+//! A client uses one link at a time, to any member. It keeps everything that outlives a link: its
 //! pending requests, the positions of its watchers, and the deadlines of its leases. A member
 //! keeps only what the next member can do without. `frame.rs` lists what they send to each other.
 //!
@@ -24,6 +24,7 @@ mod client;
 mod frame;
 mod link;
 mod server;
+mod stream;
 
 #[cfg(any(test, feature = "internals"))]
 pub use self::client::ClientTick;
@@ -32,3 +33,5 @@ pub use self::client::{Client, ClientHost};
 pub use self::frame::{ClientFrame, MemberFrame, MemberMessage, RelayedWrite};
 pub use self::link::{Connector, Link};
 pub use self::server::ClientServer;
+#[cfg(any(test, feature = "internals"))]
+pub use self::stream::{ACKNOWLEDGE_ALL, LinkStream, MAX_WINDOW_BYTES, whole_frame};

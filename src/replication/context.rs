@@ -30,6 +30,8 @@ pub struct ReplicaSettings {
     pub snapshot_count: u64,
     pub snapshot_log_bytes: u64,
     pub snapshot_catchup_entries: u64,
+    /// The space that a disk keeps free in addition to that for the next snapshot.
+    pub disk_margin_bytes: u64,
     pub value_memory_bytes: u64,
     pub scrub_interval: Duration,
     pub max_message_bytes: usize,
@@ -356,6 +358,7 @@ pub mod tests {
             election: second,
             snapshot_count: 0,
             snapshot_log_bytes: 0,
+            disk_margin_bytes: 0,
             snapshot_catchup_entries: 0,
             value_memory_bytes: 0,
             scrub_interval: second,

@@ -1,17 +1,19 @@
 //! Slow and full disks: members without room for new entries, and what their cluster does.
 //!
-//! The log of a member always has a reserve (`src/storage/wal/segment.rs`). When the disk has no
-//! room for the whole reserve, the member takes no more entries, and reports this to its leader:
+//! Only a snapshot frees the log, and it needs space first. So a member stops taking data while its
+//! next snapshot and a margin still fit ([`DiskSpace`]). If something else fills the disk, the log
+//! still has a reserve (`src/storage/wal/segment.rs`). Each member reports its [`DiskRoom`] to the
+//! leader:
 //!
-//! | members with room | what happens |
+//! | a majority has room for | what happens |
 //! |---|---|
-//! | a majority | they continue alone, and a leader without room transfers its leadership |
-//! | fewer | the leader reports this to all members, and writes of callers fail |
+//! | data | it continues, also without the others |
+//! | cleanup | only writes that add no data succeed |
+//! | renewals | only renewals and the small internal writes of the leader's node use the reserves |
 //!
-//! A member without room always fails the writes of its own callers, because it would never learn
-//! their results. If no majority has room, the leader accepts only lease renewals and small
-//! internal writes of its own node, such as the deletion of abandoned keys. All members store these
-//! entries, if necessary in the reserves of their logs.
+//! A member with less room than a majority takes entries, and compacts the history, only while its
+//! next snapshot fits. After that, it transfers its leadership, and fails all writes of its own
+//! callers, because it would never learn their results.
 //!
 //! Reports are repeated with every tick, and expire after an election timeout. The cluster
 //! therefore resumes automatically when there is room again.
@@ -19,17 +21,57 @@
 use super::consensus::Message;
 use super::context::Context;
 use super::envelope::EnvelopeBody;
-use crate::ids::NodeId;
+use super::io::Output;
+use crate::ids::{Index, NodeId};
+use crate::state_machine::Command;
 use crate::time::Instant;
 
 /// The largest append that may use the reserve of the log, which has up to 1 MiB.
 const MAX_RESERVE_APPEND_BYTES: usize = 16 << 10;
 
+/// The writes for which a disk has room. Each kind includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskRoom {
+    Renewals,
+    /// Deletions, compactions, leases, locks and claims.
+    Cleanup,
+    Data,
+}
+
+impl DiskRoom {
+    pub fn allows(self, command: &Command) -> bool {
+        match self {
+            Self::Renewals => matches!(command, Command::Renew { .. }),
+            Self::Cleanup => !command.adds_data(),
+            Self::Data => true,
+        }
+    }
+}
+
+/// The room of a member or of a majority, and when it was reported.
+pub type DiskReport = (DiskRoom, Instant);
+
+/// The free space of this member, compared with what its next snapshot needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskSpace {
+    #[default]
+    Ample,
+    /// The member takes its snapshots early.
+    Tight,
+    /// The snapshot fits, but not the whole margin. The member accepts no data from its callers.
+    Low,
+    /// Less than a quarter of the margin is left.
+    Exhausted,
+}
+
 /// The state of the disks, as far as this member knows it.
 #[derive(Debug, Default)]
 pub struct DiskState {
-    /// Whether the disk of this member has no room for new entries.
-    pub is_full: bool,
+    /// `None` if the free space is unknown.
+    pub free_bytes: Option<u64>,
+    pub space: DiskSpace,
+    /// When the last measurement was requested.
+    measured_at: Instant,
     /// Whether the log has no room, and whether too many values wait for a snapshot.
     is_log_full: bool,
     is_snapshot_overdue: bool,
@@ -38,9 +80,8 @@ pub struct DiskState {
     is_apply_overdue: bool,
     /// Since when one of these two is true.
     overdue_since: Option<Instant>,
-    /// When it was last known that no majority of the members has room. Followers learn this from
-    /// the leader.
-    no_majority_at: Option<Instant>,
+    /// The last report that no majority has room for data. Followers learn this from the leader.
+    majority: Option<DiskReport>,
 }
 
 impl DiskState {
@@ -78,7 +119,6 @@ impl DiskState {
     }
 
     fn update(&mut self, cx: &Context) {
-        self.is_full = self.is_log_full || self.is_snapshot_overdue;
         let is_overdue = self.is_sync_overdue || self.is_apply_overdue;
         self.overdue_since = self.overdue_since.or(Some(cx.now)).filter(|_| is_overdue);
     }
@@ -88,10 +128,24 @@ impl DiskState {
         self.overdue_since.is_some()
     }
 
-    /// Records that the disk is full, or has room again.
+    /// Returns whether the disk of this member has no room for data.
+    pub fn is_full(&self) -> bool {
+        self.own_room() < DiskRoom::Data
+    }
+
+    fn own_room(&self) -> DiskRoom {
+        if self.is_log_full || self.is_snapshot_overdue {
+            DiskRoom::Renewals
+        } else if self.space >= DiskSpace::Low {
+            DiskRoom::Cleanup
+        } else {
+            DiskRoom::Data
+        }
+    }
+
+    /// Records that the log has no room for its reserve, or has room again.
     pub fn set_full(&mut self, cx: &Context, is_full: bool) {
         self.is_log_full = is_full;
-        self.update(cx);
         cx.report(move |cluster, member| {
             if is_full {
                 tracing::warn!(%cluster, member, "the disk is full: this member takes no entries");
@@ -101,16 +155,50 @@ impl DiskState {
         });
     }
 
+    /// Compares the free space with the size of the next snapshot. `saved` is the last one.
+    pub fn set_needed(&mut self, cx: &mut Context, snapshot_bytes: u64, saved: Index) {
+        let Some(free_bytes) = self.free_bytes else { return };
+        let (margin, was_low) = (cx.settings.disk_margin_bytes, self.space >= DiskSpace::Low);
+        // The state ends at a higher limit than it begins, so that it does not alternate.
+        let needed_bytes = snapshot_bytes + margin + if was_low { margin / 8 } else { 0 };
+        self.space = match free_bytes {
+            free if free < snapshot_bytes + margin / 4 => DiskSpace::Exhausted,
+            free if free < needed_bytes => DiskSpace::Low,
+            free if free < 4 * snapshot_bytes + 2 * margin => DiskSpace::Tight,
+            _ => DiskSpace::Ample,
+        };
+        if self.space > DiskSpace::Ample
+            && cx.now.since(self.measured_at) >= cx.settings.election / 4
+        {
+            self.measured_at = cx.now;
+            cx.push(Output::ReleaseLog(saved));
+        }
+        if self.space >= DiskSpace::Low && !was_low {
+            cx.push(Output::RemoveUnused);
+            cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, free_bytes, needed_bytes,
+                    "the disk is nearly full: this member accepts no data"
+                );
+            });
+        } else if self.space < DiskSpace::Low && was_low {
+            cx.report(
+                |cluster, member| tracing::info!(%cluster, member, "the disk has room again"),
+            );
+        }
+    }
+
     /// Handles the report of another member that its disk is full, or of the leader that no
     /// majority has room.
-    pub fn on_report(&mut self, cx: &mut Context, from: NodeId) {
+    pub fn on_report(&mut self, cx: &mut Context, from: NodeId, allows_cleanup: bool) {
+        let report = (if allows_cleanup { DiskRoom::Cleanup } else { DiskRoom::Renewals }, cx.now);
         if cx.is_leader() {
             let is_member = cx.peers.is_member(from);
             if let Some(peer) = cx.peers.by_id.get_mut(&from).filter(|_| is_member) {
-                peer.disk_full_at = Some(cx.now);
+                peer.disk_report = Some(report);
             }
         } else if cx.role.leader == Some(from) {
-            self.no_majority_at = Some(cx.now);
+            self.majority = Some(report);
         }
     }
 
@@ -119,87 +207,88 @@ impl DiskState {
         self.overdue_since.is_some_and(|since| cx.now.since(since) >= cx.settings.election)
     }
 
-    /// Returns whether writes of callers must fail because no majority has room on its disks.
-    pub fn is_cluster_full(&self, cx: &Context) -> bool {
-        is_recent(cx, self.no_majority_at)
+    /// Returns the room that a majority of the members has.
+    pub fn majority_room(&self, cx: &Context) -> DiskRoom {
+        reported_room(cx, self.majority)
     }
 
-    /// Returns the reason if writes of callers on this member must fail because of full disks.
-    ///
-    /// A member that takes no entries never learns the results of its writes, so it fails them at
-    /// once, even if the other members have room.
-    pub fn refusal(&self, cx: &Context) -> Option<&'static str> {
-        if self.is_log_full {
-            return Some("the disk of this member is full");
-        }
-        if self.is_snapshot_overdue {
-            return Some("this member cannot save its new values in a snapshot");
-        }
-        self.is_cluster_full(cx).then_some("no majority of the members has room on its disk")
+    /// Returns whether this member takes no entries, and leaves them to a majority with more room.
+    fn rejects_entries(&self, cx: &Context) -> bool {
+        (self.own_room() == DiskRoom::Renewals || self.space == DiskSpace::Exhausted)
+            && self.majority_room(cx) > self.own_room()
+    }
+
+    /// Returns whether this member lacks room, and would learn of a compaction.
+    pub fn needs_compaction(&self, cx: &Context) -> bool {
+        self.own_room() == DiskRoom::Cleanup && !self.rejects_entries(cx)
+    }
+
+    /// Returns the room for the writes of callers on this member, and why it has none for data.
+    pub fn refusal(&self, cx: &Context) -> Option<(DiskRoom, &'static str)> {
+        let room = self.own_room().min(self.majority_room(cx));
+        let reason = match self.own_room() {
+            _ if room == DiskRoom::Data => return None,
+            DiskRoom::Renewals if self.is_log_full => "the disk of this member is full",
+            DiskRoom::Renewals => "this member cannot save its new values in a snapshot",
+            DiskRoom::Cleanup => "the disk of this member is nearly full",
+            DiskRoom::Data => "no majority of the members has room on its disk",
+        };
+        Some((if self.rejects_entries(cx) { DiskRoom::Renewals } else { room }, reason))
     }
 
     /// Returns whether the disk can store the entries of an append now.
     ///
-    /// On a full disk, this member takes none, because others have room for them. If no majority
-    /// has room, it takes small appends, such as lease renewals. A large one could fill the
+    /// Only small ones may use the reserve, such as lease renewals. A large one could fill the
     /// reserve, and then the member could not even store its vote.
     pub fn accepts(&self, cx: &Context, append: &Message) -> bool {
-        let is_small = || append.size_hint() <= MAX_RESERVE_APPEND_BYTES;
-        self.overdue_since.is_none() && (!self.is_full || (self.is_cluster_full(cx) && is_small()))
+        let fits =
+            self.own_room() > DiskRoom::Renewals || append.size_hint() <= MAX_RESERVE_APPEND_BYTES;
+        self.overdue_since.is_none() && fits && !self.rejects_entries(cx)
     }
 
     /// Reports full disks to the other members. Runs once per tick, and when this disk changes.
     ///
-    /// Returns whether this leader must transfer its leadership, because it has no room but others
-    /// do.
+    /// Returns whether this leader must transfer its leadership, because a majority has more room.
     pub fn report(&mut self, cx: &mut Context, voters: &[NodeId]) -> bool {
+        let own = self.own_room();
+        let body = |room| EnvelopeBody::DiskFull { allows_cleanup: room == DiskRoom::Cleanup };
         if !cx.is_leader() {
-            if let Some(leader) = cx.role.leader.filter(|_| self.is_full) {
-                cx.send(leader, &EnvelopeBody::DiskFull);
+            if let Some(leader) = cx.role.leader.filter(|_| self.is_full()) {
+                cx.send(leader, &body(own));
             }
             return false;
         }
-        let has_report = cx.peers.by_id.values().any(|peer| peer.disk_full_at.is_some());
-        let has_majority = if self.is_full || has_report {
-            self.has_majority_room(cx, voters)
-        } else {
-            Some(true)
-        };
-        match has_majority {
-            // Too few members are active to tell. The last report holds until it expires.
-            None => false,
-            Some(true) => {
-                self.no_majority_at = None;
-                self.is_full
-            }
-            Some(false) => {
-                self.no_majority_at = Some(cx.now);
-                for id in cx.peers.others() {
-                    cx.send(id, &EnvelopeBody::DiskFull);
-                }
-                false
-            }
+        let has_report = cx.peers.by_id.values().any(|peer| peer.disk_report.is_some());
+        let room =
+            if self.is_full() || has_report { self.count_room(cx, voters) } else { Some(own) };
+        // If too few members are active to tell, the last report holds until it expires.
+        let Some(room) = room else { return false };
+        self.majority = (room < DiskRoom::Data).then_some((room, cx.now));
+        if self.majority.is_some() {
+            cx.peers.others().into_iter().for_each(|id| cx.send(id, &body(room)));
         }
+        self.rejects_entries(cx)
     }
 
-    /// Returns whether a majority of the voters has room. `None` if too few of them respond.
+    /// Returns the room that a majority of the voters has. `None` if too few of them respond.
     ///
     /// A member counts as full only after its own report, and as missing only after an election
     /// timeout of silence. Otherwise a late heartbeat could make the cluster refuse writes.
-    fn has_majority_room(&self, cx: &Context, voters: &[NodeId]) -> Option<bool> {
+    fn count_room(&self, cx: &Context, voters: &[NodeId]) -> Option<DiskRoom> {
         let others = voters.iter().filter(|id| **id != cx.identity.node && !cx.peers.is_lost(**id));
-        let with_room = others.clone().filter(|id| !is_peer_full(cx, **id)).count()
-            + usize::from(!self.is_full);
-        let majority = voters.len() / 2 + 1;
-        (others.count() + 1 >= majority).then_some(with_room >= majority)
+        let rooms = others.map(|id| peer_room(cx, *id)).chain([self.own_room()]);
+        let has_majority =
+            |room: &DiskRoom| rooms.clone().filter(|it| it >= room).count() > voters.len() / 2;
+        [DiskRoom::Data, DiskRoom::Cleanup, DiskRoom::Renewals].into_iter().find(has_majority)
     }
 }
 
-/// Returns whether a member has recently reported a full disk to this leader.
-pub fn is_peer_full(cx: &Context, id: NodeId) -> bool {
-    is_recent(cx, cx.peers.by_id.get(&id).and_then(|peer| peer.disk_full_at))
+/// Returns the room that a member has recently reported to this leader.
+pub fn peer_room(cx: &Context, id: NodeId) -> DiskRoom {
+    reported_room(cx, cx.peers.by_id.get(&id).and_then(|peer| peer.disk_report))
 }
 
-fn is_recent(cx: &Context, reported_at: Option<Instant>) -> bool {
-    reported_at.is_some_and(|at| cx.now.since(at) < cx.settings.election)
+fn reported_room(cx: &Context, report: Option<DiskReport>) -> DiskRoom {
+    let recent = report.filter(|(_, at)| cx.now.since(*at) < cx.settings.election);
+    recent.map_or(DiskRoom::Data, |(room, _)| room)
 }

@@ -102,7 +102,10 @@ pub enum EnvelopeBody {
     /// A part of a message that is too large for one envelope.
     Piece(MessagePiece),
     /// From a member to its leader: its disk is full. From the leader: no majority has disk space.
-    DiskFull,
+    DiskFull {
+        /// Whether the writes that add no data still fit.
+        allows_cleanup: bool,
+    },
     /// Introduces the sender, and responds to an introduction of the receiver.
     Hello(Box<Hello>),
     /// From the leader: what it knows about each member.
@@ -233,7 +236,7 @@ bodies! {
     6 Chunk { transfer: transfer, offset: offset, bytes: bytes }
     KIND_CHUNK_ACK ChunkAck { transfer: transfer, stored_bytes: stored_bytes, stage: stage }
     KIND_PIECE Piece { 0: piece }
-    9 DiskFull {}
+    9 DiskFull { allows_cleanup: allows_cleanup }
     KIND_HELLO Hello { 0: hello }
     KIND_PROGRESS Progress { 0: report }
     12 Hash { report: report, wants_reply: wants_reply }
@@ -397,7 +400,7 @@ impl EnvelopeBody {
             Self::Raft(message) => message.lane(),
             Self::ReadIndex { .. }
             | Self::ReadIndexResponse { .. }
-            | Self::DiskFull
+            | Self::DiskFull { .. }
             | Self::Hash { .. }
             | Self::Hello(_)
             | Self::Progress(_) => Lane::Urgent,

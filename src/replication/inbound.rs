@@ -118,7 +118,7 @@ impl EnvelopeHandler<'_> {
             EnvelopeBody::Hash { report, wants_reply } => {
                 return Ok(Some(ReplicaMessage::Hash { report, wants_reply }));
             }
-            EnvelopeBody::DiskFull => disk.on_report(cx, from),
+            EnvelopeBody::DiskFull { allows_cleanup } => disk.on_report(cx, from, allows_cleanup),
             EnvelopeBody::SnapshotOffer { transfer, term, file } => {
                 if consensus::is_valid_offer(term, &file.metadata)
                     && cx.settings.formats.contains(file.format)

@@ -68,6 +68,8 @@ pub enum Input {
     DiskOverdue(bool),
     /// The disk has no room for the whole reserve of the log (true), or has room again (false).
     DiskFull(bool),
+    /// The free space of the fuller one of the disks of the log and of the snapshots has changed.
+    FreeBytes(u64),
     /// The snapshot of a `TakeSnapshot` is durable. `oldest_retained` is the index of the oldest
     /// snapshot on disk.
     SnapshotTaken { file: SnapshotFile, files: Arc<dyn ValueFiles>, oldest_retained: Index },

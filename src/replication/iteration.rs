@@ -104,7 +104,13 @@ impl Replica {
             self.cx.shrink_outputs();
         }
         self.cx.peers.expire_pieces(self.cx.now, self.cx.settings.stall_timeout());
-        self.retention.compact_if_due(&mut self.cx, self.machine.mvcc(), &mut self.writes);
+        let needs_room = self.disk.needs_compaction(&self.cx);
+        self.retention.compact_if_due(
+            &mut self.cx,
+            self.machine.mvcc(),
+            needs_room,
+            &mut self.writes,
+        );
         self.retention.report_quota(&self.cx, self.machine.mvcc());
     }
 

@@ -2,7 +2,7 @@
 
 use super::consensus::Consensus;
 use super::context::Context;
-use super::disk::is_peer_full;
+use super::disk::peer_room;
 use super::io::{RequestId, Response};
 use crate::agent::AgentContext;
 use crate::error::{Error, ErrorKind};
@@ -131,6 +131,6 @@ pub fn successor(cx: &Context, consensus: &Consensus, voters: &[NodeId]) -> Opti
     let peers = consensus.status().peers.into_iter();
     peers
         .filter(|peer| peer.is_active && voters.contains(&peer.id))
-        .max_by_key(|peer| (!is_peer_full(cx, peer.id), peer.matched))
+        .max_by_key(|peer| (peer_room(cx, peer.id), peer.matched))
         .map(|peer| peer.id)
 }

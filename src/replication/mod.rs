@@ -255,6 +255,10 @@ impl Replica {
                 self.disk.set_full(cx, is_full);
                 self.report_disk();
             }
+            Input::FreeBytes(bytes) => {
+                self.disk.free_bytes = Some(bytes);
+                self.check_space();
+            }
             Input::ValuesRead { read, result } => self.on_values_read(read, result),
             Input::Scrubbed => self.repair.on_scrubbed(cx.now),
             input => self.handle_snapshot_input(input)?,
@@ -353,6 +357,10 @@ impl Replica {
         std::mem::take(&mut self.writes.durations)
     }
 
+    pub fn settings(&self) -> &ReplicaSettings {
+        &self.cx.settings
+    }
+
     pub fn format(&self) -> Format {
         self.cx.format
     }
@@ -387,6 +395,10 @@ impl Replica {
     /// Returns whether committed entries are left for a later iteration.
     pub fn has_unapplied(&self) -> bool {
         !self.apply_queue.is_empty()
+    }
+
+    pub fn has_leader(&self) -> bool {
+        self.cx.role.leader.is_some()
     }
 
     /// Returns whether there has been no leader for three election timeouts.

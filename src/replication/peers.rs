@@ -19,6 +19,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use twox_hash::XxHash3_64;
 
+use super::disk::DiskReport;
 use super::envelope::{Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, MessagePiece};
 use super::io::Output;
 use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES};
@@ -74,7 +75,7 @@ pub struct PeerInfo {
     /// Whether it has not responded to this leader for an election timeout.
     pub is_lost: bool,
     /// When it last reported a full disk to this leader.
-    pub disk_full_at: Option<Instant>,
+    pub disk_report: Option<DiskReport>,
 }
 
 impl PeerInfo {
@@ -316,7 +317,7 @@ impl Peers {
     /// Forgets what only a leader can know about the other members.
     pub fn clear_reports(&mut self) {
         for peer in self.by_id.values_mut() {
-            (peer.silent_ticks, peer.is_lost, peer.disk_full_at) = (0, false, None);
+            (peer.silent_ticks, peer.is_lost, peer.disk_report) = (0, false, None);
         }
     }
 }

@@ -17,7 +17,7 @@
 //! The quota limits the live data. The history, including old versions that slow readers still
 //! need, may use only what the live data leaves of the quota ([`history_room`]), so it
 //! never causes a write to be rejected. The exception is a policy without any limit, under which
-//! the history counts toward the quota (`api/quota.rs`).
+//! the history counts toward the quota (`backend/quota.rs`).
 //!
 //! Watchers have a lower limit of their own, `max_watch_history_bytes`, because a consumer that
 //! never reads is common. No compaction waits for them
@@ -74,7 +74,7 @@ pub struct RetentionPolicy {
 
 impl RetentionPolicy {
     /// Returns whether only explicit compactions discard history.
-    fn retains_all(&self) -> bool {
+    pub fn retains_all(&self) -> bool {
         *self == Self::default()
     }
 }
@@ -100,6 +100,8 @@ pub struct Retention {
     pub time_samples: VecDeque<(Instant, Revision)>,
     /// The revision of the pending compaction, and the deadline of its proposal.
     proposed: Option<(Revision, Instant)>,
+    /// When the history was last halved.
+    halved_at: Instant,
     watcher_scan: Option<WatcherScan>,
     /// Whether the last event about the quota reported that the store is nearly full.
     is_nearly_full: bool,
@@ -120,6 +122,7 @@ impl Retention {
             next_check: Instant::default(),
             time_samples: VecDeque::new(),
             proposed: None,
+            halved_at: Instant::default(),
             watcher_scan: None,
             is_nearly_full: false,
         }
@@ -175,11 +178,26 @@ impl Retention {
     }
 
     /// Proposes a compaction if the history exceeds the configured limits. Runs once per tick.
-    pub fn compact_if_due(&mut self, cx: &mut Context, mvcc: &Mvcc, writes: &mut PendingWrites) {
+    ///
+    /// With `needs_room`, any member halves the history, once per election timeout.
+    pub fn compact_if_due(
+        &mut self,
+        cx: &mut Context,
+        mvcc: &Mvcc,
+        needs_room: bool,
+        writes: &mut PendingWrites,
+    ) {
         if self.policy.retains_all() {
             return;
         }
-        let max_bytes = self.max_history_bytes(cx, mvcc);
+        let mut max_bytes = self.max_history_bytes(cx, mvcc);
+        let halves = needs_room && cx.now.since(self.halved_at) >= cx.settings.election;
+        if halves {
+            // Three quarters of this are a half.
+            let less = mvcc.history_bytes() / 3 * 2;
+            max_bytes = max_bytes.min(less.max(cx.settings.disk_margin_bytes / 16));
+            self.halved_at = cx.now;
+        }
         let stats = HistoryStats {
             now: cx.now,
             revision: mvcc.revision(),
@@ -188,7 +206,7 @@ impl Retention {
             oversized: (mvcc.history_bytes() > max_bytes)
                 .then(|| mvcc.oldest_within(max_bytes / 4 * 3)),
         };
-        let Some(revision) = self.next_compaction(stats, cx.is_leader()) else { return };
+        let Some(revision) = self.next_compaction(stats, cx.is_leader() || halves) else { return };
         // If there are too many pending writes, the next check tries again.
         if writes.push_internal(cx, WriteOwner::Internal, Command::Compact { revision }.encode()) {
             log_event(move || tracing::debug!(%revision, "proposed an automatic compaction"));

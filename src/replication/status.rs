@@ -79,7 +79,7 @@ impl ReplicaStatus {
             pending_writes: replica.writes.len(),
             failed_writes: replica.writes.failed,
             dropped: replica.dropped,
-            is_disk_full: replica.disk.is_full,
+            is_disk_full: replica.disk.is_full(),
             state: replica.member_state(),
             obstacle: replica.obstacle(),
             healings: replica.admission.healings,

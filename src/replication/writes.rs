@@ -42,7 +42,7 @@ impl Replica {
         if !self.cx.is_leader() {
             return;
         }
-        let is_full = self.disk.is_cluster_full(&self.cx);
+        let room = self.disk.majority_room(&self.cx);
         for payload in writes {
             let valid = decode_command(payload.clone()).ok().filter(|(origin, command)| {
                 payload.len() <= MAX_ENTRY_BYTES
@@ -55,7 +55,7 @@ impl Replica {
                 Some(_) if encoded_format(&payload) > Some(self.cx.format) => {}
                 // Ignore the write. This leader also reports the full disks to all members, and the
                 // member that forwarded the write then fails it.
-                Some((_, command)) if is_full && !matches!(command, Command::Renew { .. }) => {}
+                Some((_, command)) if !room.allows(&command) => {}
                 Some((_, command)) => {
                     self.forwarded.starts_lease_ttl |= command.starts_lease_ttl();
                     self.forwarded.payloads.push(payload);
@@ -117,8 +117,11 @@ impl Replica {
         if self.machine.unfinished_since().is_none() {
             self.writes.resume_postponed(self.machine.members().pending().is_some());
         }
-        if let Some(reason) = self.disk.refusal(&self.cx) {
-            for (owner, response) in self.writes.refuse_unsent(term.get(), reason) {
+        if let Some((room, reason)) = self.disk.refusal(&self.cx) {
+            let fits = |payload: &Bytes| {
+                decode_command(payload.clone()).is_ok_and(|(_, command)| room.allows(&command))
+            };
+            for (owner, response) in self.writes.refuse_unsent(term.get(), reason, fits) {
                 self.complete_write(owner, response);
             }
         }

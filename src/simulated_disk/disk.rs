@@ -428,6 +428,11 @@ impl MemoryDiskState {
 }
 
 impl Vfs for MemoryDisk {
+    fn free_bytes(&self, _: &Path) -> io::Result<Option<u64>> {
+        let state = self.state.lock();
+        Ok(state.faults.capacity.map(|capacity| capacity.saturating_sub(state.used())))
+    }
+
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         if state.names.has_dir(dir) {

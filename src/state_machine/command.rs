@@ -149,6 +149,7 @@ impl_encode!(enum Command {
 const PUT_TAG: u8 = 1;
 const DELETE_TAG: u8 = 2;
 const TXN_TAG: u8 = 3;
+const UNCLAIM_TAG: u8 = 6;
 const GRANT_TAG: u8 = 9;
 const RENEW_TAG: u8 = 11;
 const RAISE_FORMAT_TAG: u8 = 14;
@@ -362,6 +363,11 @@ impl Command {
         }
     }
 
+    /// Returns whether a payload is a deletion or the return of a claim, which can visit many keys.
+    pub fn encoded_may_scan(payload: &[u8]) -> bool {
+        matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(DELETE_TAG | UNCLAIM_TAG)))
+    }
+
     /// Returns the key of an encoded put, if it is shorter than 128 bytes. Checks nothing else.
     pub fn encoded_put_key(payload: &[u8]) -> Option<&[u8]> {
         match payload.get(COMMAND_HEADER_BYTES..)? {
@@ -370,14 +376,14 @@ impl Command {
         }
     }
 
-    /// Returns whether a payload from [`encode`](Self::encode) deletes a range.
-    pub(super) fn encoded_is_delete(payload: &[u8]) -> bool {
-        payload.get(COMMAND_HEADER_BYTES) == Some(&DELETE_TAG)
-    }
-
     /// Returns whether a payload from [`encode`](Self::encode) renews leases.
     pub fn encoded_is_renewal(payload: &[u8]) -> bool {
-        payload.get(COMMAND_HEADER_BYTES) == Some(&RENEW_TAG)
+        payload.get(COMMAND_HEADER_BYTES..).is_some_and(Self::is_renewal_without_header)
+    }
+
+    /// Like [`encoded_is_renewal`](Self::encoded_is_renewal), for the bytes after the header.
+    pub fn is_renewal_without_header(command: &[u8]) -> bool {
+        command.first() == Some(&RENEW_TAG)
     }
 
     /// Returns whether a payload from [`encode`](Self::encode) requests a change of the members.

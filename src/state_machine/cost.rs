@@ -5,7 +5,9 @@
 
 use bytes::Bytes;
 
+use super::queue::claim_range;
 use super::txn::{CompareCondition, CompareTarget, OpCommand, PutCommand, TxnCommand};
+use super::unfinished::LOOKUP_COST;
 use super::{COMMAND_HEADER_BYTES, Command, KEYS_PER_CHANGE, MAX_CHANGES, decode_request};
 use crate::mvcc::{KeyRange, Mvcc};
 
@@ -23,29 +25,33 @@ const COMPARED_BYTES_PER_COST: usize = 20;
 
 /// Returns the cost of a payload from [`Command::encode`], if it were applied to `mvcc` now.
 pub fn write_cost(payload: &[u8], mvcc: &Mvcc) -> usize {
-    if !Command::encoded_may_need_values(payload) && !Command::encoded_is_delete(payload) {
+    if !Command::encoded_may_need_values(payload) && !Command::encoded_may_scan(payload) {
         return payload.len();
     }
     let work = match decode_request(Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..])) {
         Ok((Command::Put(put), _)) => put_cost(&put, mvcc),
-        Ok((Command::Delete(delete), _)) => range_cost(&delete.range, DELETED_KEY_COST, mvcc),
+        Ok((Command::Delete(delete), _)) => range_cost(&delete.range, CHANGE_COST, mvcc),
         Ok((Command::Txn(txn), _)) => txn_cost(&txn, mvcc),
+        Ok((Command::Unclaim(unclaim), _)) => {
+            mvcc.count_newest(&claim_range(&unclaim.queue)).saturating_mul(LOOKUP_COST * KEY_COST)
+        }
         _ => 0,
     };
     work.saturating_add(payload.len())
 }
 
-const DELETED_KEY_COST: usize = KEY_COST * KEYS_PER_CHANGE;
+const CHANGE_COST: usize = KEY_COST * KEYS_PER_CHANGE;
 
 /// Returns the cost of the conditions, and of the more expensive branch.
 ///
 /// Reads do not count: an entry leaves the large ones to the caller.
 fn txn_cost(txn: &TxnCommand, mvcc: &Mvcc) -> usize {
     let op_cost = |op: &OpCommand| match op {
-        OpCommand::Put(put) => put_cost(put, mvcc),
-        OpCommand::Delete(delete) => range_cost(&delete.range, DELETED_KEY_COST, mvcc),
+        OpCommand::Put(put) => CHANGE_COST + put_cost(put, mvcc),
+        OpCommand::Enqueue(_) => CHANGE_COST,
+        OpCommand::Delete(delete) => range_cost(&delete.range, CHANGE_COST, mvcc),
         OpCommand::Txn(nested) => txn_cost(nested, mvcc),
-        OpCommand::Range(_) | OpCommand::Enqueue(_) => 0,
+        OpCommand::Range(_) => 0,
     };
     let branch_cost = |ops: &[OpCommand]| ops.iter().map(op_cost).fold(0, usize::saturating_add);
     let branch = branch_cost(&txn.success).max(branch_cost(&txn.failure));
@@ -66,7 +72,7 @@ fn compare_cost(compare: &CompareCondition, mvcc: &Mvcc) -> usize {
 
 fn range_cost(range: &KeyRange, key_cost: usize, mvcc: &Mvcc) -> usize {
     if range.single().is_some() {
-        return KEY_COST;
+        return key_cost;
     }
     mvcc.count_newest(range).saturating_mul(key_cost).max(UNKNOWN_COST)
 }

@@ -1,14 +1,18 @@
 //! The keys with which a lease holds something: entries of wait queues, and claims of items.
 //!
-//! They differ from other keys of a lease in two ways. They may use the reserve of the quota, and
-//! the owner of the lease may always delete them.
+//! They differ from other keys of a lease in two ways. They may use the reserves of the quota and
+//! of the disk, and the owner of the lease may always delete them.
 
 use super::Command;
 use super::queue::ItemName;
 use super::txn::{
-    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, TxnCommand,
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
+    TxnCommand,
 };
 use crate::ids::LeaseId;
+
+/// The largest key and value of an entry that may use the reserves.
+const MAX_HOLDER_BYTES: usize = 4 << 10;
 
 /// Returns whether `name` is that of an entry of `lease` in the directory of a wait queue.
 ///
@@ -34,13 +38,39 @@ pub fn is_entry_name(name: &[u8], lease: LeaseId) -> bool {
 }
 
 /// Returns whether a key that is attached to `lease` is an entry or a claim.
-pub fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
+fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
     let name = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     lease != LeaseId::new(0)
         && (is_entry_name(name, lease) || ItemName::parse(b"~", name).is_some())
 }
 
+impl PutCommand {
+    fn is_data(&self) -> bool {
+        self.key.len() + self.value.len() > MAX_HOLDER_BYTES
+            || !is_holder_key(&self.key, self.lease)
+    }
+}
+
+fn txn_adds_data(txn: &TxnCommand) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match op {
+        OpCommand::Put(put) => put.is_data(),
+        OpCommand::Txn(nested) => txn_adds_data(nested),
+        OpCommand::Enqueue(_) => true,
+        OpCommand::Range(_) | OpCommand::Delete(_) => false,
+    })
+}
+
 impl Command {
+    /// Returns whether the command can write keys other than those of locks and claims.
+    pub fn adds_data(&self) -> bool {
+        match self {
+            Self::Put(put) => put.is_data(),
+            Self::Txn(txn) => txn_adds_data(txn),
+            Self::Enqueue(_) => true,
+            _ => false,
+        }
+    }
+
     /// Returns the lease, if all that the command can do is to delete an entry or a claim of it.
     ///
     /// Such a command reveals nothing about a key that is not attached to the lease.

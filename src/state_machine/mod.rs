@@ -62,7 +62,7 @@
 //!
 //! # Limitations
 //!
-//! The quota is not replicated; `api/quota.rs` explains why.
+//! The quota is not replicated; `backend/quota.rs` explains why.
 
 mod attributes;
 mod backup;
@@ -104,7 +104,7 @@ pub use command::{
 pub use command_response::{CommandResponse, Rejection};
 pub use cost::{STEP_COST, write_cost};
 pub use dedup::MAX_WINDOW;
-pub use holder_keys::{is_entry_name, is_holder_key};
+pub use holder_keys::is_entry_name;
 pub use lease_keys::LeaseKeys;
 pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membership, PendingChange};
 pub use restriction::{ClientStamp, Restriction};

@@ -97,3 +97,17 @@ fn busy_clients_do_not_overload_their_member() {
         put.finish().unwrap();
     }
 }
+
+/// ALM-7
+#[test]
+fn concurrent_writes_leave_the_reserve_of_the_quota() {
+    let cluster = open_with(1, |_, config| config.quota_bytes(8 << 20));
+    let store = cluster.store_at(0);
+    let puts = (0..400).map(|at| store.put(format!("key{at}"), vec![7; 100_000]));
+    let (mut puts, context) = (puts.collect::<Vec<_>>(), &mut Context::from_waker(Waker::noop()));
+    puts.retain_mut(|put| std::pin::Pin::new(put).poll(context).is_pending());
+    let errors: Vec<_> = puts.into_iter().filter_map(|put| put.wait().err()).collect();
+    assert!(errors.iter().all(quorate::Error::is_no_space), "{errors:?}");
+    let session = store.session(TIMEOUT).wait().unwrap();
+    let _guard = store.lock("cleanup").acquire(&session).wait().unwrap();
+}

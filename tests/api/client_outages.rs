@@ -61,7 +61,7 @@ fn a_refused_client_fails_its_waiting_calls_and_works_again_later() {
         let written = cluster.store_at(0).put("k", reason).wait().unwrap().header.revision;
         switch(accept_at(&cluster));
         cluster.wait_until("the return", || cache.stale_since().is_none());
-        cache.wait_for(written).wait_timeout(TIMEOUT).unwrap();
+        assert!(cache.revision().unwrap() >= written);
         assert_eq!(cache.get("k").unwrap().unwrap().value(), reason.as_bytes());
         assert_eq!(value(&client, "lost"), None);
     }

@@ -1,25 +1,28 @@
 //! A client that does not follow the protocol: it forges frames, or never reads.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_executor::block_on;
 use quorate::client::{ClientServer, Link, LocalConnector, connect};
 use quorate::internals::{
     COMMAND_HEADER_BYTES, ClientFrame, ClientStamp, Command, CommandResponse, EventFilter,
-    Freshness, KeyIdentity, Lookup, MemberChange, MemberFrame, MemberMessage, OpCommand,
-    PutCommand, Query, Rejection, RelayedWrite, Response, Restriction, TxnCommand,
+    Freshness, KeyIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES, MemberChange, MemberFrame,
+    MemberMessage, OpCommand, PutCommand, Query, Rejection, RelayedWrite, Response, Restriction,
+    TxnCommand, whole_frame,
 };
-use quorate::{Access, FormatRange, Index, KeyRange, LeaseId, Revision};
+use quorate::{Access, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open, value};
 
 /// The test's end of a link to a member.
 struct Forger {
     link: Link,
-    input: BytesMut,
+    stream: LinkStream,
+    frames: VecDeque<Bytes>,
     sequence: u64,
 }
 
@@ -28,7 +31,8 @@ impl Forger {
     fn connect(server: &ClientServer, name: &str) -> Self {
         let access = Access::none().read_write(KeyRange::prefix("own/"));
         let link = server.accept(name, access);
-        let mut forger = Self { link, input: BytesMut::new(), sequence: 0 };
+        let (stream, frames) = Default::default();
+        let mut forger = Self { link, stream, frames, sequence: 0 };
         let (cluster, seen) = Default::default();
         let welcome =
             forger.request(&ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen });
@@ -37,18 +41,16 @@ impl Forger {
     }
 
     fn send(&mut self, frame: &ClientFrame) {
-        let mut bytes = BytesMut::new();
-        frame.write_to(&mut bytes);
-        self.link.receive(&bytes);
+        self.link.receive(&whole_frame(Lane::Bulk, &frame.encode()));
     }
 
     /// Returns the next message, or `None` if the member has ended the link.
     fn next(&mut self) -> Option<MemberMessage> {
-        while self.input.is_empty() {
-            self.input.extend(block_on(poll_fn(|context| self.link.poll_output(context)))?);
+        while self.frames.is_empty() {
+            let output = block_on(poll_fn(|context| self.link.poll_output(context)))?;
+            self.frames.extend(self.stream.receive_frames(&output));
         }
-        let len = self.input.get_u32_le() as usize;
-        match MemberFrame::decode(self.input.split_to(len).freeze()).unwrap().message {
+        match MemberFrame::decode(self.frames.pop_front()?).unwrap().message {
             MemberMessage::Pong { .. } => self.next(),
             message => Some(message),
         }
@@ -183,7 +185,13 @@ fn a_lookup_neither_writes_nor_reveals_other_keys() {
 #[test]
 fn invalid_bytes_end_only_their_link() {
     let cluster = open(1);
-    for bytes in [&[0xff; 8][..], &[1, 0, 0, 0, 0xee]] {
+    let command = Command::Put(put("own/k")).encode().freeze().slice(COMMAND_HEADER_BYTES..);
+    let (origin, timeout, is_physical) = (Index::default(), TIMEOUT, false);
+    let write = RelayedWrite { origin, sequence: 1, watermark: 1, timeout, is_physical, command };
+    // Only renewals may overtake.
+    let [write, read] = [ClientFrame::Write(write), lookup(1, &Lookup::MemberNames)]
+        .map(|frame| whole_frame(Lane::Urgent, &frame.encode()));
+    for bytes in [&[0x3f; 8][..], &[1, 0, 0, 0, 0xee], &write, &read] {
         let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
         forger.link.receive(bytes);
         assert!(matches!(forger.next(), Some(MemberMessage::Refused(error)) if error.is_invalid()));
@@ -209,7 +217,7 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
     let mut frames = 100;
     while stalled.link.wants_input() {
         frames += 1;
-        assert!(frames < 10_000, "the link reads without a limit");
+        assert!(frames < MAX_WINDOW_BYTES as u64 / 8, "the link reads without a limit");
         stalled.send(&lookup(frames, &read));
         assert!(stalled.link.poll_closed(context).is_pending());
     }

@@ -95,6 +95,7 @@ const BASE: &[&str] = &[
     "sync",
     "transport",
     "storage/vfs",
+    "send_window",
     "vec_map",
     "waker_set",
 ];

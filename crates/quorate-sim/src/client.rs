@@ -24,8 +24,6 @@ pub(super) struct SimClient {
     pub(super) is_running: bool,
     /// The time at which the pause of the process ends.
     pub(super) paused_until: u64,
-    /// A counter that selects the member for the next connection.
-    pub(super) turn: usize,
 }
 
 /// The clock of a client, and the waker of the task that replaces its thread.

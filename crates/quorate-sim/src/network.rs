@@ -1,9 +1,11 @@
 //! The network between the members, which delays, duplicates and loses envelopes.
 
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::ops::Range;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 
 use crate::faults::Faults;
 use crate::rng::SimRng;
@@ -52,6 +54,10 @@ impl Delivery {
 pub(super) struct Network {
     members: usize,
     links: Vec<Link>,
+    /// The bytes per second of the processes that have a limit, by position.
+    bandwidths: BTreeMap<usize, NonZeroU32>,
+    /// When the bytes from one process to another have passed that limit, in nanoseconds.
+    busy_until: BTreeMap<(usize, usize), u64>,
     delay: Range<Duration>,
     loss: u32,
     duplicates: u32,
@@ -65,6 +71,8 @@ impl Network {
         let mut network = Self {
             members,
             links: vec![Link::default(); members * members],
+            bandwidths: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
             delay: Duration::ZERO..Duration::ZERO,
             loss: 0,
             duplicates: 0,
@@ -98,6 +106,20 @@ impl Network {
             return Delivery::Twice(first, self.draw_delay(link));
         }
         Delivery::Once(first)
+    }
+
+    pub(super) fn limit_bandwidth(&mut self, position: usize, bytes_per_second: NonZeroU32) {
+        self.bandwidths.insert(position, bytes_per_second);
+    }
+
+    /// Returns when the last of `bytes` leaves, if they are sent at the time `now`.
+    pub(super) fn departure(&mut self, (from, to): (usize, usize), bytes: usize, now: u64) -> u64 {
+        let Some(rate) = [from, to].iter().filter_map(|end| self.bandwidths.get(end)).min() else {
+            return now;
+        };
+        let until = self.busy_until.entry((from, to)).or_default();
+        *until = now.max(*until) + bytes as u64 * 1_000_000_000 / u64::from(rate.get());
+        *until
     }
 
     /// Returns the delay of bytes on the connection of a client. Lost bytes are sent again.
@@ -145,8 +167,9 @@ impl Network {
         }
     }
 
-    /// Removes all cuts and additional delays. Held links stay held.
+    /// Removes all cuts, additional delays and limits. Held links stay held.
     pub(super) fn heal(&mut self) {
+        self.bandwidths.clear();
         for link in &mut self.links {
             *link = Link { held: link.held, ..Link::default() };
         }
@@ -174,14 +197,6 @@ pub(super) fn named_ends(envelope: &[u8]) -> [NodeId; 2] {
 /// Returns the id of the sender's cluster from the header of an envelope.
 pub(super) fn named_cluster(envelope: &[u8]) -> ClusterId {
     ClusterId::new(number_at(envelope, CLUSTER_OFFSET))
-}
-
-/// Returns the frames in the output of a link, without their lengths.
-pub(super) fn split_frames(mut output: Bytes) -> impl Iterator<Item = Bytes> {
-    std::iter::from_fn(move || {
-        let len = output.try_get_u32_le().ok()?;
-        Some(output.split_to(len as usize))
-    })
 }
 
 fn number_at(envelope: &[u8], offset: usize) -> u64 {

@@ -15,7 +15,7 @@ use quorate::internals::{
     Settings, SnapshotWorker, stuck_worker_error,
 };
 use quorate::members::MemberState;
-use quorate::{Config, Format, Index, NodeId, Result};
+use quorate::{Config, Format, Index, Lane, NodeId, Result};
 
 /// The address that resolves to all machines in use, like a headless service in Kubernetes.
 pub(super) const SEED_NAME: &str = "cluster";
@@ -124,7 +124,7 @@ pub(super) struct OutputQueues {
     pub(super) value_reads: Vec<Output>,
     pub(super) new_value_reads: usize,
     /// Each envelope, with the address of its receiver.
-    pub(super) sends: Vec<(Arc<str>, Bytes)>,
+    pub(super) sends: Vec<(Arc<str>, Lane, Bytes)>,
     /// Each probe and each answer to a probe, with the address of its receiver.
     pub(super) searches: Vec<(String, Bytes)>,
     /// The addresses of the other members, as a transport knows them.
@@ -251,8 +251,8 @@ impl OutputQueues {
     /// Queues an output of the event loop.
     pub(super) fn execute(&mut self, output: Output) -> Result<()> {
         match output {
-            Output::Send { to, envelope, .. } => {
-                self.sends.extend(self.peers.get(&to).map(|at| (Arc::clone(at), envelope)));
+            Output::Send { to, lane, envelope } => {
+                self.sends.extend(self.peers.get(&to).map(|at| (Arc::clone(at), lane, envelope)));
             }
             Output::SendTo { address, message } => self.searches.push((address, message)),
             Output::Members(peers) => {

@@ -6,7 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::faults::Fault;
-use crate::network::{named_cluster, named_ends, split_frames};
+use crate::network::{named_cluster, named_ends};
 use crate::rng::FNV_BASIS;
 use quorate::internals::{
     Answer, ClientFrame, Envelope, EnvelopeAddress, MemberFrame, Probe, SearchMessage,
@@ -47,7 +47,7 @@ pub(super) enum TraceEvent {
         client: String,
         member: usize,
         is_from_client: bool,
-        frames: Bytes,
+        frames: Vec<Bytes>,
     },
     Iterated {
         node: usize,
@@ -246,7 +246,7 @@ impl Trace {
                 [11, *fault as u64, bytes(message.as_bytes()), 0]
             }
             TraceEvent::Streamed { client, member, frames, .. } => {
-                [15, pack_positions(*member, 0), bytes(client.as_bytes()), bytes(frames)]
+                [15, pack_positions(*member, 0), bytes(client.as_bytes()), bytes(&frames.concat())]
             }
             TraceEvent::Note { text } => [12, bytes(text.as_bytes()), 0, 0],
         };
@@ -320,7 +320,9 @@ impl fmt::Display for TraceLine<'_> {
             TraceEvent::Streamed { client, member, is_from_client, frames } => {
                 let arrow = if *is_from_client { "⇒" } else { "⇐" };
                 write!(f, "{client} {arrow} {}", self.names.name(*member))?;
-                split_frames(frames.clone())
+                frames
+                    .iter()
+                    .cloned()
                     .try_for_each(|it| write!(f, " {:.400}", describe_frame(it, *is_from_client)))
             }
             TraceEvent::Searched { from, to, message, arrives } => {

@@ -10,7 +10,7 @@ use crate::client::{CLIENT_END, MEMBER_END, SocketId};
 use crate::simulation::Simulation;
 use crate::world::World;
 use quorate::client::Link;
-use quorate::internals::{Client, nanos};
+use quorate::internals::{Client, LinkStream, nanos};
 
 /// Runs a client until it ends.
 pub(super) fn spawn_host(shared: &Arc<Simulation>, client: Arc<Client>, position: usize) {
@@ -60,7 +60,7 @@ fn poll_host(
 
 fn open_link(shared: &Arc<Simulation>, position: usize, link: Link) {
     let mut world = shared.world.lock();
-    let dialed = world.dial(position);
+    let dialed = world.dial(position, &link);
     let process = world.client(position).expect("clients are never removed");
     let (name, access, active_at) = (process.name.clone(), process.access.clone(), world.now);
     drop(world);
@@ -71,6 +71,7 @@ fn open_link(shared: &Arc<Simulation>, position: usize, link: Link) {
             socket: SocketId { connection, end },
             link,
             unwritten: Bytes::new(),
+            traced: LinkStream::default(),
             active_at,
             alarm: TaskAlarm::default(),
         };
@@ -84,6 +85,8 @@ struct LinkCarrier {
     socket: SocketId,
     link: Link,
     unwritten: Bytes,
+    /// Divides the output into frames, for the event log.
+    traced: LinkStream,
     /// The time of the last read or write.
     active_at: u64,
     alarm: TaskAlarm,
@@ -125,7 +128,8 @@ impl LinkCarrier {
                 && let Poll::Ready(output) = self.link.poll_output(context)
             {
                 self.unwritten = output?;
-                shared.world.lock().trace_frames(self.socket, self.unwritten.clone());
+                let frames = self.traced.receive_frames(&self.unwritten);
+                shared.world.lock().trace_frames(self.socket, frames);
             }
             if !self.unwritten.is_empty() {
                 if shared.world.lock().write_socket(self.socket, &mut self.unwritten) {

@@ -110,6 +110,7 @@ pub use transport::TcpTransport;
 #[doc(hidden)]
 pub mod internals {
     pub use crate::address_check::AddressCheck;
+    pub use crate::clients::ClientAdmission;
     pub use crate::logging::LogRateLimit;
     pub use crate::resolver::HostResolver;
     pub use crate::socket::{Socket, SocketListener};

@@ -74,7 +74,7 @@ impl CacheQuery {
     fn fill(&self, store: &Store, listing: Steps<Listing>) -> Steps<Cache> {
         let (store, range) = (store.clone(), self.range.clone());
         Steps::of(async move {
-            let state = Mutex::new(CacheState::new(listing.complete().await?).await);
+            let state = Mutex::new(CacheState::new(listing.complete().await?, store.now()).await);
             let shared = CacheShared { store, range, state, wakers: Arc::default() };
             Ok(Cache { shared: Arc::new(shared) })
         })
@@ -240,6 +240,13 @@ impl Cache {
     /// Without [contact](Store::connection_state) to the cluster, the cache keeps returning the
     /// last state that it knows. Check this if that state may be too old to use.
     pub fn stale_since(&self) -> Option<std::time::Instant> {
+        self.outage_since().or_else(|| {
+            let since = self.read_current(CacheState::relisting_since).ok()??;
+            Some(self.shared.store.system_time(since))
+        })
+    }
+
+    fn outage_since(&self) -> Option<std::time::Instant> {
         match self.shared.store.connection_state() {
             ConnectionState::Connected => None,
             ConnectionState::Reconnecting { since, .. }
@@ -332,7 +339,7 @@ impl Cache {
         shared.store.check_open()?;
         let published = shared.store.backend().watches().catch_up();
         // A client learns of no new revision while it is refused, but its watcher has the error.
-        if !shared.store.is_client() || self.stale_since().is_none() {
+        if !shared.store.is_client() || self.outage_since().is_none() {
             let state = shared.state.lock();
             if state.revision() >= published {
                 return Ok(read(&state));
@@ -350,7 +357,8 @@ impl Cache {
         shared.store.backend().watches().catch_up();
         let mut state = shared.state.lock();
         let previous = state.last_change();
-        let updated = state.read_watcher(&Waker::from(Arc::clone(&shared.wakers)));
+        let updated =
+            state.read_watcher(&Waker::from(Arc::clone(&shared.wakers)), shared.store.now());
         let result = updated.map(|()| read(&mut state));
         let has_changed = state.last_change() > previous;
         drop(state);

@@ -13,6 +13,7 @@ use crate::api::watch::{Listing, WatchEnd, Watcher};
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{Event, EventKind, KeyRange, KeyValue, STEP_KEYS};
+use crate::time::Instant;
 
 /// The part of a cache that its lock protects.
 pub(super) struct CacheState {
@@ -22,6 +23,8 @@ pub(super) struct CacheState {
     revision: Revision,
     /// The revision of the last change. For one that `replace` found, the revision of its read.
     last_change: Revision,
+    /// When the watcher last had no further events, and whether it has ended since then.
+    watched_at: (Instant, bool),
     pub(super) callback_queue: CallbackQueue,
 }
 
@@ -53,7 +56,7 @@ fn can_relist(end: &WatchEnd) -> bool {
 
 impl CacheState {
     /// Creates the state from a listing, and lets other tasks run meanwhile.
-    pub(super) async fn new(listing: Listing) -> Self {
+    pub(super) async fn new(listing: Listing, now: Instant) -> Self {
         let Listing { header, kvs: listed, watcher } = listing;
         let mut kvs = BTreeSet::new();
         for kv in listed {
@@ -67,12 +70,19 @@ impl CacheState {
             kvs,
             revision: header.revision,
             last_change: header.revision,
+            watched_at: (now, false),
             callback_queue: CallbackQueue::default(),
         }
     }
 
     pub(super) fn revision(&self) -> Revision {
         self.revision
+    }
+
+    /// While the cache lists its range again, returns when it last learned of changes.
+    pub(super) fn relisting_since(&self) -> Option<Instant> {
+        let (at, has_ended) = self.watched_at;
+        has_ended.then_some(at)
     }
 
     pub(super) fn last_change(&self) -> Revision {
@@ -103,18 +113,18 @@ impl CacheState {
     }
 
     /// Applies all available changes. `waker` is woken when there are more.
-    pub(super) fn read_watcher(&mut self, waker: &Waker) -> Result<()> {
-        loop {
+    pub(super) fn read_watcher(&mut self, waker: &Waker, now: Instant) -> Result<()> {
+        self.watched_at = loop {
             match self.watcher.pull_matched(Some(waker)) {
                 Ok(Some(batch)) => batch.into_iter().for_each(|event| self.apply(&event)),
-                Ok(None) => break,
+                Ok(None) => break (now, false),
                 Err(end) if !can_relist(&end) => return Err(end.into()),
                 Err(_) => match self.watcher.poll_relist(Some(waker))? {
                     Poll::Ready((revision, current)) => self.replace(revision, current),
-                    Poll::Pending => break,
+                    Poll::Pending => break (self.watched_at.0, true),
                 },
             }
-        }
+        };
         let last = self.watcher.next_revision().get().checked_sub(1);
         self.revision = Revision::new(last.expect("the watcher starts after the listing"));
         Ok(())

@@ -310,7 +310,7 @@ impl SubmitContext<'_> {
 
     pub(crate) fn submit<M: Method>(&self, request: Request) -> Result<Submitted<M>> {
         let (mut submission, receiver) = Submission::new(request, self.effective_timeout());
-        submission.client = self.store.scope().access().and_then(|access| access.client().cloned());
+        submission.share = self.store.scope().share();
         self.store.backend().submit(submission, self.mode)?;
         Ok(Submitted::Pending(receiver))
     }

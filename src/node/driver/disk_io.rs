@@ -13,7 +13,7 @@ use crate::entry::{Entry, HardState, Section};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Index;
 use crate::mvcc::ValueFiles;
-use crate::replication::io::{LogWrite, SnapshotFile};
+use crate::replication::io::{Input, LogWrite, SnapshotFile};
 use crate::state_machine::StateSnapshot;
 use crate::storage::{
     DirLock, IncomingSnapshot, LockedDirs, LogRoom, SnapshotHeader, SnapshotInfo, SnapshotStore,
@@ -23,6 +23,12 @@ use crate::sync::Mutex;
 
 /// The maximum number of queued snapshot jobs. The replica normally stays far below it.
 pub const MAX_SNAPSHOT_JOBS: usize = 1024;
+
+/// With less free space than this many margins, the disk keeps no spare files or older snapshots.
+pub(super) const AMPLE_MARGINS: u64 = 4;
+
+/// The free space is measured this many times while the log grows by a margin.
+const MEASUREMENTS_PER_MARGIN: u64 = 64;
 
 /// A snapshot that is being received: the snapshot worker fills it, the log storage installs it.
 pub(super) type Staging = Arc<Mutex<Option<IncomingSnapshot>>>;
@@ -39,6 +45,11 @@ pub struct LogStorage {
     stats: WalStats,
     snapshots: SnapshotStore,
     staging: Staging,
+    margin_bytes: u64,
+    /// The bytes of the log since the free space was measured.
+    unmeasured_bytes: u64,
+    /// The free space at the last measurement, and whether the replica knows it.
+    free_bytes: (u64, bool),
     _lock: Arc<DirLock>,
 }
 
@@ -53,6 +64,9 @@ pub(super) fn disk_io(
         wal: Arc::new(Mutex::new(wal)),
         snapshots: dirs.snapshots.clone(),
         staging: Staging::default(),
+        margin_bytes: config.disk_margin_bytes(),
+        unmeasured_bytes: u64::MAX,
+        free_bytes: (u64::MAX, true),
         _lock: Arc::clone(&dirs.lock),
     };
     let worker = SnapshotWorker::new(Arc::clone(&log.wal), Arc::clone(&log.staging), dirs, config);
@@ -66,7 +80,8 @@ impl LogStorage {
     /// [`LogRoom::None`]. The caller must then pass the same batch again later. After an error,
     /// nothing more may be written.
     pub fn write(&mut self, batch: &[LogWrite]) -> Result<LogRoom> {
-        let mut wal = self.wal.lock();
+        let shared = Arc::clone(&self.wal);
+        let mut wal = shared.lock();
         let wal = wal.as_mut().expect("only a member writes to its log");
         let room = self.prepare(wal, batch)?;
         if room == LogRoom::None {
@@ -92,7 +107,7 @@ impl LogStorage {
         wal.sync()
     }
 
-    fn prepare(&self, wal: &mut Wal, batch: &[LogWrite]) -> Result<LogRoom> {
+    fn prepare(&mut self, wal: &mut Wal, batch: &[LogWrite]) -> Result<LogRoom> {
         if batch.iter().any(|write| write.install_snapshot.is_some()) {
             let mut staging = self.staging.lock();
             let Some(stage) = staging.as_mut() else {
@@ -102,20 +117,52 @@ impl LogStorage {
                 return Ok(LogRoom::None);
             }
         }
-        wal.prepare(batch.iter().map(max_bytes).sum())
+        let bytes = batch.iter().map(max_bytes).sum();
+        self.make_room(wal, bytes)
+    }
+
+    /// Prepares the log for `bytes` more bytes, and measures the free space if that is due.
+    fn make_room(&mut self, wal: &mut Wal, bytes: u64) -> Result<LogRoom> {
+        let room = wal.prepare(bytes)?;
+        self.unmeasured_bytes = self.unmeasured_bytes.saturating_add(bytes);
+        if self.unmeasured_bytes >= self.margin_bytes / MEASUREMENTS_PER_MARGIN {
+            self.measure_space(wal);
+        }
+        if room != LogRoom::Enough {
+            // The report that the log has room again must come with the current space.
+            self.unmeasured_bytes = u64::MAX;
+        }
+        Ok(room)
+    }
+
+    fn measure_space(&mut self, wal: &mut Wal) {
+        let of_log = wal.measure_space(AMPLE_MARGINS * self.margin_bytes);
+        let (free, (last, is_known)) =
+            (of_log.min(self.snapshots.history().free_bytes()), self.free_bytes);
+        (self.free_bytes, self.unmeasured_bytes) = ((free, is_known && free == last), 0);
+    }
+
+    /// Returns the report for the replica if the free space has changed since the last call.
+    pub fn take_space_report(&mut self) -> Option<Input> {
+        let (free, is_known) = &mut self.free_bytes;
+        (!std::mem::replace(is_known, true)).then_some(Input::FreeBytes(*free))
     }
 
     /// Releases the log segments up to the index `release`, and prepares the next write.
     ///
-    /// This is never urgent: call it when no write is waiting.
+    /// A release also measures the free space. This is never urgent: call it when no write waits.
     pub fn housekeep(&mut self, release: Option<Index>) -> Result<LogRoom> {
-        let mut wal = self.wal.lock();
+        let shared = Arc::clone(&self.wal);
+        let mut wal = shared.lock();
         let Some(wal) = wal.as_mut() else { return Ok(LogRoom::Enough) };
         // The index can be from the log of a former member.
         if let Some(upto) = release.min(self.snapshots.oldest_index()) {
             wal.release(upto)?;
         }
-        let room = wal.prepare(0)?;
+        if release.is_some() {
+            self.measure_space(wal);
+        }
+        let room = self.make_room(wal, 0)?;
         self.stats = wal.stats();
         Ok(room)
     }

@@ -77,11 +77,11 @@ pub struct Responses {
 impl Driver {
     pub fn new(replica: Replica) -> Self {
         Self {
+            write_queue: WriteQueue::new(replica.settings().quota_bytes),
             replica,
             pending_requests: Vec::new(),
             free_slots: Vec::new(),
             batch: MailboxBatch::default(),
-            write_queue: WriteQueue::default(),
             pending_compactions: Vec::new(),
             closers: Vec::new(),
             lookups: VecDeque::new(),
@@ -117,14 +117,14 @@ impl Driver {
             self.replica.handle(now, Input::Deliver(envelope))?;
         }
         self.batch.envelopes.shrink_to(KEPT_ENVELOPES);
-        for request in self.write_queue.expire(now) {
-            let text = "the write was not applied: its deadline passed while it waited for others";
-            self.responses.push(request, Response::Failed(Error::new(ErrorKind::Timeout, text)));
-        }
-        while let Some(request) = self.next_request(now) {
+        self.write_queue.expire(now, &self.replica);
+        while let Some(request) = self.next_request(now, mailbox) {
             if let Some(input) = self.register_request(request, mailbox) {
                 self.replica.handle(now, input)?;
             }
+        }
+        for (request, error) in self.write_queue.failed.drain(..) {
+            self.responses.push(request, Response::Failed(error));
         }
         self.replica.handle(now, Input::Time)?;
         while let Some(output) = self.replica.poll()? {
@@ -152,10 +152,11 @@ impl Driver {
     }
 
     /// Returns the next request for the replica. A write may have to wait for its turn.
-    fn next_request(&mut self, now: Instant) -> Option<PendingRequest> {
+    fn next_request(&mut self, now: Instant, mailbox: &Mailbox) -> Option<PendingRequest> {
         let (queue, machine) = (&mut self.write_queue, self.replica.machine());
         let mut arrived = std::iter::from_fn(|| self.batch.requests.pop_front());
-        arrived.find_map(|it| queue.admit(it, machine)).or_else(|| queue.pop(now, machine))
+        let admitted = arrived.find_map(|it| queue.admit(it, machine, mailbox.limits()));
+        admitted.or_else(|| queue.pop(now, &self.replica))
     }
 
     /// Returns the time at which the next iteration must run at the latest.
@@ -319,7 +320,7 @@ impl Driver {
         let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
         let pending = self.pending_requests[index].take().expect("a request has one response");
         self.free_slots.push(index);
-        self.write_queue.on_response(&pending);
+        self.write_queue.on_response(&pending, &response);
         // Most outputs of a large batch are responses. Growing the list would copy them repeatedly.
         self.responses.responses.reserve(self.replica.output_count() + 1);
         let machine = self.replica.machine();

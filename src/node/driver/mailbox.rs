@@ -38,8 +38,8 @@ pub struct PendingRequest {
     pub received_at: Instant,
     /// The size of the request, which counts toward `max_request_bytes` until the response.
     pub bytes: usize,
-    /// The name of the client that has sent the request, or `None` for a caller on this node.
-    pub client: Option<Bytes>,
+    /// The name of the share of the caller, such as that of a client.
+    pub share: Option<Bytes>,
     /// What a write counts in the write queue (`write_queue.rs`), or 0.
     pub cost: usize,
 }
@@ -70,8 +70,8 @@ pub struct MailboxBatch {
 impl PendingRequest {
     /// Returns a timer that has expired or was rejected.
     pub fn timer(response: ResponseSender) -> Self {
-        let (timeout, received_at, bytes, client, cost) = Default::default();
-        Self { request: Request::Timer, response, timeout, received_at, bytes, client, cost }
+        let (timeout, received_at, bytes, share, cost) = Default::default();
+        Self { request: Request::Timer, response, timeout, received_at, bytes, share, cost }
     }
 
     pub fn is_timer(&self) -> bool {
@@ -140,7 +140,7 @@ impl Mailbox {
 
     /// Queues a request from a caller, or fails if the mailbox is full or closed.
     pub fn push_request(&self, submission: Submission, received_at: Instant) -> Result<()> {
-        let Submission { request, timeout, client, response } = submission;
+        let Submission { request, timeout, share, response } = submission;
         let bytes = request.payload_bytes();
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
         let mut queues = self.queues.lock();
@@ -155,7 +155,10 @@ impl Mailbox {
             request,
             Request::EndSessions | Request::Leave | Request::Values { is_limited: false, .. }
         );
-        let is_renewal = matches!(&request, Request::Write(it) if Command::encoded_is_renewal(it));
+        let is_renewal = match &request {
+            Request::Write(payload) => Command::encoded_is_renewal(payload),
+            request => matches!(request, Request::KeepAlive(_)),
+        };
         let limit = if is_renewal { self.max_requests() } else { max_requests };
         if pending >= limit && is_limited {
             let text = format!(
@@ -180,11 +183,15 @@ impl Mailbox {
             timeout,
             received_at,
             bytes,
-            client,
+            share,
             cost: 0,
         });
         self.has_input.store(true, Ordering::Release);
         Ok(())
+    }
+
+    pub fn limits(&self) -> &MailboxLimits {
+        &self.limits
     }
 
     /// Rejects further writes and linearizable reads, so that the pending ones come to an end.

@@ -264,6 +264,7 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> ReplicaSe
         election: config.election_timeout,
         snapshot_count: config.snapshot_count,
         snapshot_log_bytes: config.snapshot_log_bytes,
+        disk_margin_bytes: config.disk_margin_bytes(),
         snapshot_catchup_entries: config.snapshot_catchup_entries,
         value_memory_bytes: config.value_memory_bytes,
         scrub_interval: config.scrub_interval,

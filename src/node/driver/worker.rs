@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use super::directory::{create_member, first_state};
-use super::disk_io::{SharedWal, Staging, snapshot_file, snapshot_head, snapshot_sections};
+use super::disk_io::{
+    AMPLE_MARGINS, SharedWal, Staging, snapshot_file, snapshot_head, snapshot_sections,
+};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::PinnedHistory;
@@ -30,6 +32,8 @@ pub struct SnapshotWorker {
     value_budget: u64,
     /// The size of the records that only older snapshots may keep on the disk.
     max_old_bytes: u64,
+    /// With less free space, only the newest snapshot stays.
+    ample_bytes: u64,
     /// The records of the staged snapshot, or of an interrupted transfer.
     catch_up: Option<CatchUp>,
     /// The size of the snapshot that is being received, as far as it is known.
@@ -51,6 +55,7 @@ impl SnapshotWorker {
             name: config.name.clone(),
             value_budget: config.value_memory_bytes,
             max_old_bytes: max_old_bytes.max(MIN_OLD_BYTES),
+            ample_bytes: AMPLE_MARGINS * config.disk_margin_bytes(),
             catch_up: None,
             received_bytes: 0,
             distrusts_own_records: false,
@@ -101,7 +106,7 @@ impl SnapshotWorker {
                 Ok(Some(Input::Scrubbed))
             }
             Output::RemoveUnused => {
-                self.snapshots.remove_unused(self.max_old_bytes);
+                self.remove_old(false);
                 Ok(None)
             }
             Output::Unstage { hash } => {
@@ -174,7 +179,7 @@ impl SnapshotWorker {
             Ok((self.snapshots.write(&snapshot_head(&snapshot), sections)?, files))
         });
         drop(snapshot);
-        self.snapshots.remove_unused(self.max_old_bytes);
+        self.remove_old(saved.as_ref().is_err_and(Error::is_disk_full));
         match saved {
             Ok((info, files)) => Some(Input::SnapshotTaken {
                 file: snapshot_file(info),
@@ -184,6 +189,14 @@ impl SnapshotWorker {
             Err(error) if error.is_closed() => None,
             Err(error) => Some(Input::SnapshotFailed { received: None, reason: error.to_string() }),
         }
+    }
+
+    /// Removes the unused files, and the older snapshots if they take too much of the disk.
+    fn remove_old(&self, is_disk_full: bool) {
+        if is_disk_full || self.snapshots.history().free_bytes() < self.ample_bytes {
+            self.snapshots.prune_older();
+        }
+        self.snapshots.remove_unused(self.max_old_bytes);
     }
 
     fn stage(&mut self, file: SnapshotFile) -> Input {

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::outage::ClientOutage;
+use super::outage::{ClientOutage, UNCONFIRMED};
 use super::state::ClientContext;
 use crate::error::Error;
 use crate::format::FormatRange;
@@ -27,12 +27,14 @@ const FIRST_PAUSE_DIVISOR: u32 = 32;
 /// The number of election timeouts without a confirmed member after which there is no leader.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-/// For this many election timeouts after leaving a member without a quorum, a client hurries.
+/// After a member without a quorum, a client leaves others sooner for this many election timeouts.
 const HURRY_TIMEOUTS: u32 = 3;
 
 pub(super) struct ClientConnection {
     link: Option<CurrentLink>,
     last_number: u64,
+    /// The [position](crate::client::Link::position) of the current or the next link.
+    pub(super) position: usize,
     /// The number of links since a member was last known to be current.
     attempts: u32,
     /// When the next link is opened.
@@ -78,10 +80,11 @@ struct CurrentLink {
 }
 
 impl ClientConnection {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(now: Instant, position: usize) -> Self {
         Self {
             link: None,
             last_number: 0,
+            position,
             attempts: 0,
             open_at: now,
             confirmed_at: now,
@@ -134,19 +137,23 @@ impl ClientConnection {
         }
         self.outage.get_or_insert(ClientOutage::new(link.heard_at)).on_failure(cx, &failure);
         cx.obstacle = Some(self.failures.add(failure.reason));
-        self.open_at = cx.now.after(self.pause(cx));
+        (self.open_at, self.position) = (cx.now.after(self.pause(cx)), self.position + 1);
     }
 
-    /// Returns the pause before the next link: between a half and all of the current maximum, so
-    /// that many clients do not connect at the same time.
+    /// Leaves the current member for the one at a later position.
+    pub(super) fn move_by(&mut self, cx: &mut ClientContext, distance: usize) {
+        let Some(number) = cx.route else { return };
+        let position = self.position + distance;
+        self.fail(cx, number, LinkFailure::temporary("another member has fewer clients"));
+        self.position = position;
+    }
+
+    /// Returns the pause before the next link.
     fn pause(&self, cx: &ClientContext) -> Duration {
         let Some(doublings) = self.attempts.checked_sub(PROMPT_ATTEMPTS) else {
             return Duration::ZERO;
         };
-        let max = cx.limits.election_timeout / (FIRST_PAUSE_DIVISOR >> doublings.min(4));
-        let random =
-            (cx.info.client.unwrap_or(0) ^ self.last_number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        max / 512 * (256 + u32::from(random.to_be_bytes()[0]))
+        cx.jitter(cx.limits.election_timeout / (FIRST_PAUSE_DIVISOR >> doublings.min(4)))
     }
 
     /// Records that bytes have arrived. Returns false if they belong to a link that has ended.
@@ -194,8 +201,8 @@ impl ClientConnection {
             if self.attempts == 0 {
                 self.hurries_until = cx.now.after(timeout.saturating_mul(HURRY_TIMEOUTS));
             }
-            let (number, reason) = (link.number, "no quorum has confirmed the state of the member");
-            self.fail(cx, number, LinkFailure::temporary(reason));
+            let number = link.number;
+            self.fail(cx, number, LinkFailure::temporary(UNCONFIRMED));
         }
     }
 

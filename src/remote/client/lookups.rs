@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::state::ClientContext;
 use crate::agent::AgentContext;
 use crate::backend::{Response, ResponseSender};
 use crate::error::{Error, ErrorKind};
 use crate::remote::frame::{ClientFrame, MAX_FLIGHT_BYTES, MAX_READS, WAIT_OVERHEAD_BYTES};
+use crate::remote::stream::LinkStream;
 use crate::time::Instant;
+use crate::transport::Lane;
 
 #[derive(Default)]
 pub(super) struct ClientLookups {
@@ -69,11 +71,11 @@ impl ClientLookups {
         }
     }
 
-    pub(super) fn send_cancellations(&mut self, out: &mut BytesMut) {
-        self.cancelled.drain(..).for_each(|id| ClientFrame::Cancel { id }.write_to(out));
+    pub(super) fn send_cancellations(&mut self, out: &mut LinkStream) {
+        self.cancelled.drain(..).for_each(|id| out.send(Lane::Bulk, &ClientFrame::Cancel { id }));
     }
 
-    pub(super) fn send(&mut self, cx: &mut ClientContext, out: &mut BytesMut) {
+    pub(super) fn send(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
         while let Some(id) = self.unsent_waits.pop_first().or_else(|| self.next_read()) {
             let pending = &self.pending[&id];
             // This member may have a lower limit than the one at the time of the call.
@@ -82,7 +84,8 @@ impl ClientLookups {
                 continue;
             }
             let timeout = pending.deadline.map_or(Duration::MAX, |deadline| deadline.since(cx.now));
-            ClientFrame::Lookup { id, timeout, lookup: pending.lookup.clone() }.write_to(out);
+            let frame = ClientFrame::Lookup { id, timeout, lookup: pending.lookup.clone() };
+            out.send(Lane::Bulk, &frame);
         }
     }
 

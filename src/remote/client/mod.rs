@@ -4,6 +4,7 @@
 //! one lock: callers, the transport, and the host, which keeps the time. Responses are sent and
 //! wakers are called after the lock is released.
 
+mod balancer;
 mod connection;
 mod cursor;
 mod lookups;
@@ -19,10 +20,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::state::{ClientState, ClientWakeups};
+use self::balancer::ProbeLink;
+use self::outage::ClientOutage;
+use self::state::{ClientState, ClientWakeups, NewLink};
 use super::Link;
-use super::frame::{FrameReader, MAX_MEMBER_FRAME_BYTES, MemberFrame};
+use super::frame::{MAX_MEMBER_FRAME_BYTES, MemberFrame};
 use super::link::{LinkEnd, LinkFailure};
+use super::stream::LinkStream;
 use crate::api::{Call, Store};
 use crate::application_code::panic_text;
 use crate::backend::{
@@ -33,6 +37,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::managed_lease::LeaseReleases;
 use crate::sync::{Mutex, OnceLock};
 use crate::time::Instant;
+use crate::transport::Lane;
 use crate::watch_hub::WatchSource;
 
 /// The default timeout of [`connect`](crate::client::connect).
@@ -69,7 +74,7 @@ struct ClientHandle(Arc<Client>);
 struct ClientLink {
     client: Arc<Client>,
     number: u64,
-    input: FrameReader,
+    stream: LinkStream,
 }
 
 impl Client {
@@ -97,10 +102,16 @@ impl Client {
 
     /// Does the work that is due by the clock.
     pub fn tick(self: &Arc<Self>) -> ClientTick {
-        let (number, wake_at) = self.update(ClientState::tick).unzip();
-        let link =
-            |number| ClientLink { client: Arc::clone(self), number, input: FrameReader::default() };
-        ClientTick { link: number.flatten().map(link).map(Link::new), wake_at }
+        let (link, wake_at) = self.update(ClientState::tick).unzip();
+        let link = link.flatten().map(|NewLink { number, position, is_probe }| {
+            let client = Arc::clone(self);
+            if is_probe {
+                Link::new(ProbeLink::new(client, number)).at(position)
+            } else {
+                Link::new(ClientLink { client, number, stream: LinkStream::default() }).at(position)
+            }
+        });
+        ClientTick { link, wake_at }
     }
 
     /// Ends the client at once and without cleanup, as the death of its process does.
@@ -141,16 +152,23 @@ impl Client {
 
     pub fn connection_state(&self) -> ConnectionState {
         let state = self.state.lock();
-        let Some((outage, obstacle)) =
-            state.connection.outage.as_ref().zip(state.cx.obstacle.as_ref())
-        else {
+        let (cx, now) = (&state.cx, self.host.now());
+        // A member that has welcomed the client has an election timeout to be confirmed.
+        let is_known = |outage: &&ClientOutage| {
+            cx.obstacle.is_some() || now.since(outage.since) >= cx.limits.election_timeout
+        };
+        let Some(outage) = state.connection.outage.as_ref().filter(is_known) else {
             return ConnectionState::Connected;
         };
         let since = self.host.system_time(outage.since);
         match outage.refusal.clone() {
             Some(reason) => ConnectionState::Refused { since, reason },
-            None => ConnectionState::Reconnecting { since, reason: obstacle.clone() },
+            None => ConnectionState::Reconnecting { since, reason: ClientOutage::reason(cx) },
         }
+    }
+
+    fn election_timeout(&self) -> Duration {
+        self.state.lock().cx.limits.election_timeout
     }
 
     /// Returns the error for a change that [`update`](Self::update) has not made.
@@ -227,21 +245,17 @@ impl Drop for ClientHandle {
 
 impl LinkEnd for ClientLink {
     fn receive(&mut self, bytes: &[u8]) {
-        self.input.push(bytes);
+        self.stream.receive(bytes, MAX_MEMBER_FRAME_BYTES);
         let mut frames = Vec::new();
-        let result = loop {
-            match self
-                .input
-                .next(MAX_MEMBER_FRAME_BYTES)
-                .and_then(|it| it.map(MemberFrame::decode).transpose())
-            {
-                Ok(Some(frame)) => frames.push(frame),
-                other => break other,
+        let decoded = [Lane::Bulk, Lane::Urgent].into_iter().try_for_each(|lane| {
+            while let Some(frame) = self.stream.next_frame(lane) {
+                frames.push((lane, MemberFrame::decode(frame)?));
             }
-        };
+            Ok(())
+        });
         self.client.update(|state| state.receive(self.number, frames));
-        if let Err(cause) = result {
-            self.input = FrameReader::default();
+        if let Err(cause) = decoded.and(self.stream.check()) {
+            self.stream = LinkStream::default();
             self.fail(LinkFailure::temporary(format!(
                 "the peer is not a member, or uses another protocol version: {cause}"
             )));
@@ -254,7 +268,8 @@ impl LinkEnd for ClientLink {
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let mut waker = Some(context.waker().clone());
-        let output = self.client.update(|state| state.poll_output(self.number, &mut waker));
+        let (number, stream) = (self.number, &mut self.stream);
+        let output = self.client.update(|state| state.poll_output(number, stream, &mut waker));
         output.unwrap_or(Poll::Ready(None))
     }
 
@@ -266,7 +281,7 @@ impl LinkEnd for ClientLink {
     }
 
     fn election_timeout(&self) -> Duration {
-        self.client.state.lock().cx.limits.election_timeout
+        self.client.election_timeout()
     }
 
     fn fail(&mut self, failure: LinkFailure) {

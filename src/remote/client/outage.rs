@@ -1,8 +1,8 @@
 //! The time in which no member serves a client, and whether the members refuse it.
 //!
 //! The client does not know which member a link reaches, but its connector tries them in turn. So
-//! the refusals outnumber the other failures by ever more only if most members refuse. A minority
-//! that refuses, with all others down, ends no call.
+//! refusals keep outnumbering the other failures only if most members refuse. A minority that
+//! refuses, with all others down, ends no call.
 
 use super::state::ClientContext;
 use crate::error::{Error, ErrorKind};
@@ -15,6 +15,8 @@ const REFUSAL_SURPLUS: u32 = 5;
 
 /// The number of election timeouts after which an outage is logged, and refusals end the calls.
 const LASTING_TIMEOUTS: u32 = 3;
+
+pub(super) const UNCONFIRMED: &str = "no quorum has confirmed the state of the member";
 
 /// An outage. It ends when a quorum has confirmed the member that serves the client.
 pub(super) struct ClientOutage {
@@ -64,9 +66,13 @@ impl ClientOutage {
     pub(super) fn tick(&mut self, cx: &mut ClientContext) {
         if !self.is_logged && cx.was_served() && has_lasted(cx, self.since) {
             self.is_logged = true;
-            let reason = cx.obstacle.clone().unwrap_or_default();
+            let reason = Self::reason(cx);
             cx.log(move |cluster| tracing::warn!(%cluster, reason, "no member serves the client"));
         }
+    }
+
+    pub(super) fn reason(cx: &ClientContext) -> String {
+        cx.obstacle.as_deref().unwrap_or(UNCONFIRMED).to_owned()
     }
 
     pub(super) fn end(self, cx: &mut ClientContext) {

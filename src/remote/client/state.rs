@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
+use super::balancer::ClientBalancer;
 use super::connection::ClientConnection;
 use super::lookups::ClientLookups;
 use super::watchers::ClientWatchers;
@@ -21,8 +22,10 @@ use crate::remote::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, MAX_WAIT_BYTES, MemberFrame, MemberMessage,
 };
 use crate::remote::link::LinkFailure;
+use crate::remote::stream::LinkStream;
 use crate::state_machine::Origin;
 use crate::time::Instant;
+use crate::transport::Lane;
 use crate::waker_set::WakerSet;
 use crate::watch_hub::RemoteEnd;
 
@@ -38,9 +41,15 @@ const ASSUMED_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest TTL of a session, in election timeouts: see `connection.rs`.
 const SESSION_TIMEOUTS: u32 = 6;
 
+/// A client with more bytes of pending writes does not move to a member with fewer clients.
+const MAX_MOVED_BYTES: usize = 256 << 10;
+
+const INVALID_FRAME: &str = "the member has sent an invalid frame";
+
 pub(super) struct ClientState {
     pub(super) cx: ClientContext,
     pub(super) connection: ClientConnection,
+    pub(super) balancer: ClientBalancer,
     pub(super) writes: ClientWrites,
     pub(super) lookups: ClientLookups,
     pub(super) watchers: ClientWatchers,
@@ -50,6 +59,13 @@ pub(super) struct ClientState {
     upkeep_at: Instant,
     /// When the host calls `tick` by itself.
     planned_tick: Instant,
+}
+
+/// A link for the connector.
+pub(super) struct NewLink {
+    pub(super) number: u64,
+    pub(super) position: usize,
+    pub(super) is_probe: bool,
 }
 
 /// A client that ends its sessions.
@@ -105,7 +121,8 @@ impl ClientState {
             last_id: 0,
         };
         Self {
-            connection: ClientConnection::new(now),
+            connection: ClientConnection::new(now, usize::try_from(id >> 48).unwrap_or(0)),
+            balancer: ClientBalancer::default(),
             writes: ClientWrites::new(cx.heartbeat()),
             lookups: ClientLookups::default(),
             watchers: ClientWatchers::default(),
@@ -202,10 +219,19 @@ impl ClientState {
         self.begin_close(self.cx.limits.request_timeout);
     }
 
-    /// Does the work that is due. Returns the number of a link to open, and when to call again.
-    pub(super) fn tick(&mut self) -> (Option<u64>, Instant) {
-        let link = self.connection.tick(&mut self.cx);
+    /// Does the work that is due. Returns a link to open, and when to call again.
+    pub(super) fn tick(&mut self) -> (Option<NewLink>, Instant) {
         let cx = &mut self.cx;
+        let (number, position) = (self.connection.tick(cx), self.connection.position);
+        let link =
+            number.map(|number| NewLink { number, position, is_probe: false }).or_else(|| {
+                let number = self.balancer.tick(cx)?;
+                Some(NewLink {
+                    number,
+                    position: position + self.balancer.distance(),
+                    is_probe: true,
+                })
+            });
         while let Some(timer) = self.timers.take_expired(cx.now) {
             cx.wakeups.responses.push((timer, Response::Done));
         }
@@ -274,13 +300,19 @@ impl ClientState {
         is_earlier
     }
 
-    pub(super) fn receive(&mut self, link: u64, frames: Vec<MemberFrame>) {
+    pub(super) fn receive(&mut self, link: u64, frames: Vec<(Lane, MemberFrame)>) {
         if !self.connection.on_received(self.cx.now, link) {
             return;
         }
-        for frame in frames {
-            if self.connection.is_current(link) && self.cx.end.is_none() {
-                self.process(link, frame);
+        for (lane, frame) in frames {
+            match (lane, frame) {
+                _ if !self.connection.is_current(link) || self.cx.end.is_some() => break,
+                (Lane::Bulk, frame) => self.process(link, frame),
+                // A renewal shows no revision, and has overtaken frames with lower ones.
+                (_, MemberFrame { message: MemberMessage::Written { sequence, response }, .. }) => {
+                    self.writes.on_written(&mut self.cx, sequence, response);
+                }
+                _ => self.fail_link(link, LinkFailure::temporary(INVALID_FRAME)),
             }
         }
         self.settle();
@@ -301,7 +333,7 @@ impl ClientState {
                 }
                 return self.fail_link(link, LinkFailure { reason: error.to_string(), is_refusal });
             }
-            MemberMessage::Welcome { format, cluster, member, limits }
+            MemberMessage::Welcome { format, cluster, member, limits, .. }
                 if !is_welcomed
                     && FormatRange::SUPPORTED.contains(format)
                     && is_own(cluster)
@@ -311,11 +343,11 @@ impl ClientState {
                 self.on_welcome(cluster, member, limits);
             }
             _ if !is_welcomed || revision < cx.info.revision => {
-                let reason = "the member has sent an invalid frame";
-                return self.fail_link(link, LinkFailure::temporary(reason));
+                return self.fail_link(link, LinkFailure::temporary(INVALID_FRAME));
             }
             MemberMessage::Welcome { .. } => {}
-            MemberMessage::Pong { number, is_current, has_leader, watched } => {
+            MemberMessage::Pong { number, is_current, has_leader, watched, clients } => {
+                self.balancer.on_pong(clients);
                 self.watchers.on_pong(cx, number, watched);
                 self.connection.on_pong(cx, number, is_current, has_leader);
             }
@@ -353,41 +385,56 @@ impl ClientState {
         (cx.info.cluster, cx.info.member) = (cluster, member);
         self.upkeep_at = self.upkeep_at.min(cx.now.after(limits.election_timeout / 2));
         self.connection.on_welcome(cx);
+        self.balancer.on_welcome(cx);
         self.writes.on_new_link();
         self.lookups.on_new_link();
         self.watchers.on_new_link();
+    }
+
+    /// Ends a probe, and moves to its member if that has fewer clients.
+    pub(super) fn on_probe_answer(&mut self, number: u64, answer: Option<&MemberMessage>) {
+        let is_better = self.balancer.on_answer(&mut self.cx, number, answer);
+        if is_better && self.closing.is_none() && self.writes.bytes() <= MAX_MOVED_BYTES {
+            self.connection.move_by(&mut self.cx, self.balancer.distance());
+        }
     }
 
     /// Returns the frames that are due. Without any, exchanges the waker of the link.
     pub(super) fn poll_output(
         &mut self,
         link: u64,
+        stream: &mut LinkStream,
         waker: &mut Option<Waker>,
     ) -> Poll<Option<Bytes>> {
         if !self.connection.is_current(link) {
             return Poll::Ready(None);
         }
         self.settle();
-        let mut out = BytesMut::new();
-        self.connection.take_hello(&self.cx).iter().for_each(|hello| hello.write_to(&mut out));
+        self.connection.take_hello(&self.cx).iter().for_each(|it| stream.send(Lane::Bulk, it));
         if self.cx.route.is_some() {
-            // Cancellations come first, because they make room on the member.
-            self.lookups.send_cancellations(&mut out);
-            self.watchers.send(self.connection.pings(), &mut out);
-            if self.ping_at().is_some_and(|at| at <= self.cx.now) {
-                let number = self.connection.next_ping(self.cx.now);
-                self.watchers.on_ping();
-                ClientFrame::Ping { number }.write_to(&mut out);
+            let has_room = stream.has_room();
+            if has_room {
+                // Cancellations come first, because they make room on the member.
+                self.lookups.send_cancellations(stream);
+                self.watchers.send(self.connection.pings(), stream);
+                if self.ping_at().is_some_and(|at| at <= self.cx.now) {
+                    let number = self.connection.next_ping(self.cx.now);
+                    self.watchers.on_ping();
+                    stream.send(Lane::Bulk, &ClientFrame::Ping { number });
+                }
             }
-            self.writes.send(&mut self.cx, &mut out);
-            self.lookups.send(&mut self.cx, &mut out);
+            self.writes.send(&mut self.cx, stream);
+            if has_room {
+                self.lookups.send(&mut self.cx, stream);
+            }
         }
         self.cx.has_output = false;
-        if out.is_empty() {
+        let output = stream.take_output(self.cx.now, self.cx.limits.election_timeout);
+        if output.is_none() {
             self.connection.wait_for_output(link, waker);
             return Poll::Pending;
         }
-        Poll::Ready(Some(out.freeze()))
+        Poll::Ready(output)
     }
 
     /// Fails all requests, and ends all sessions and watchers.
@@ -399,6 +446,7 @@ impl ClientState {
         let closers = self.closing.take().into_iter().flat_map(|closing| closing.responses);
         self.timers.take_all().chain(closers).for_each(|it| cx.fail(it, end.duplicate()));
         cx.wakeups.wakers.extend(self.connection.close());
+        self.balancer.end_probe(cx);
     }
 
     pub(super) fn take_wakeups(&mut self) -> ClientWakeups {
@@ -433,6 +481,13 @@ impl ClientContext {
     pub(super) fn log(&mut self, event: impl FnOnce(ClusterId) + Send + 'static) {
         let cluster = self.info.cluster;
         self.wakeups.log_events.push(Box::new(move || event(cluster)));
+    }
+
+    /// Returns between a half and all of `max`, so that many clients do not act at the same time.
+    pub(super) fn jitter(&self, max: Duration) -> Duration {
+        let random =
+            (self.info.client.unwrap_or(0) ^ self.now.nanos()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        max / 512 * (256 + u32::from(random.to_be_bytes()[0]))
     }
 
     /// Returns the interval that a member has by default between its heartbeats.

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
-
 use super::state::ClientContext;
 use crate::error::Error;
 use crate::ids::Revision;
 use crate::mvcc::{Event, Position};
 use crate::remote::frame::{ClientFrame, WAIT_OVERHEAD_BYTES};
+use crate::remote::stream::LinkStream;
+use crate::transport::Lane;
 use crate::watch_hub::{NotifierQueue, RemoteEnd, RemoteWatcher, WatchSpec};
 
 #[derive(Default)]
@@ -108,8 +108,8 @@ impl ClientWatchers {
     }
 
     /// Sends the cancellations and the pulls. The link has sent `pings` pings.
-    pub(super) fn send(&mut self, pings: u64, out: &mut BytesMut) {
-        self.cancelled.drain(..).for_each(|id| ClientFrame::Cancel { id }.write_to(out));
+    pub(super) fn send(&mut self, pings: u64, out: &mut LinkStream) {
+        self.cancelled.drain(..).for_each(|id| out.send(Lane::Bulk, &ClientFrame::Cancel { id }));
         while let Some(id) = self.to_pull.pop_first() {
             let ClientWatcher { watcher, pull, .. } =
                 self.watchers.get_mut(&id).expect("it was not removed");
@@ -124,7 +124,7 @@ impl ClientWatchers {
                     ClientFrame::Watch { id, range, from, filter, include_prev }
                 }
             };
-            frame.write_to(out);
+            out.send(Lane::Bulk, &frame);
             *pull = PullState::Pulled(pings);
         }
     }

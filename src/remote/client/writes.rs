@@ -13,8 +13,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use bytes::BytesMut;
-
 use super::state::ClientContext;
 use crate::agent::{
     AgentContext, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites, RequestId, WriteOwner,
@@ -24,10 +22,12 @@ use crate::backend::{Request, Response, ResponseSender};
 use crate::error::{Error, ErrorKind};
 use crate::ids::{ClusterId, Index};
 use crate::remote::frame::{ClientFrame, MAX_FLIGHT_BYTES, RelayedWrite};
+use crate::remote::stream::{LinkStream, MAX_UNSENT_BYTES};
 use crate::state_machine::{
     CLIENT_WINDOW, COMMAND_HEADER_BYTES, Command, CommandResponse, Rejection, encoded_sequence,
 };
 use crate::time::Instant;
+use crate::transport::Lane;
 
 /// The id of the agent's request to end the sessions. Those of callers count from 1.
 const END_SESSIONS: RequestId = RequestId(0);
@@ -44,7 +44,7 @@ pub(super) struct ClientWrites {
     backlog_bytes: usize,
     /// The cleanup that a member has refused. The agent would repeat it as soon as it learns that.
     refused: Vec<(LeaseWrite, Response)>,
-    /// Whether a write was not sent, because it was beyond the window or had no origin.
+    /// Whether a write was not sent, because it had no origin, or the link or the window no room.
     has_skipped: bool,
     have_sessions_ended: bool,
 }
@@ -131,15 +131,22 @@ impl ClientWrites {
         }
     }
 
-    pub(super) fn send(&mut self, cx: &mut ClientContext, out: &mut BytesMut) {
+    pub(super) fn send(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
         self.request_origin(cx, out);
         let origin = if let OriginState::Open(origin) = self.origin { Some(origin) } else { None };
         if std::mem::take(&mut self.has_skipped) {
             self.pending.rewind();
         }
 
+        // A write that waits here can still expire without an unknown outcome.
+        let mut unsent = out.unsent_bytes();
         let batch = self.pending.next_batch(cx, usize::MAX, |position, write| {
-            let may_send = (origin.is_some() && position < CLIENT_WINDOW) || is_renewal(write);
+            if is_renewal(write) {
+                return true;
+            }
+            let may_send =
+                origin.is_some() && position < CLIENT_WINDOW && unsent < MAX_UNSENT_BYTES;
+            unsent += write.payload.len();
             self.has_skipped |= !may_send;
             may_send
         });
@@ -158,19 +165,13 @@ impl ClientWrites {
             let (watermark, timeout) =
                 (self.pending.oldest_sequence(), write.deadline.since(cx.now));
             let origin = origin.unwrap_or_default();
-            ClientFrame::Write(RelayedWrite {
-                origin,
-                sequence,
-                watermark,
-                timeout,
-                is_physical,
-                command,
-            })
-            .write_to(out);
+            let lane = if is_renewal(write) { Lane::Urgent } else { Lane::Bulk };
+            let write = RelayedWrite { origin, sequence, watermark, timeout, is_physical, command };
+            out.send(lane, &ClientFrame::Write(write));
         }
     }
 
-    fn request_origin(&mut self, cx: &mut ClientContext, out: &mut BytesMut) {
+    fn request_origin(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
         let is_in_flight = |write: &PendingWrite| {
             !is_renewal(write) && cx.route.is_some_and(|route| write.is_sent_on(route))
         };
@@ -184,7 +185,7 @@ impl ClientWrites {
             && !self.pending.iter().all(is_renewal)
         {
             self.origin = OriginState::Requested;
-            ClientFrame::OpenOrigin.write_to(out);
+            out.send(Lane::Bulk, &ClientFrame::OpenOrigin);
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::ServedClient;
 use super::tasks::LinkTasks;
@@ -13,17 +13,20 @@ use super::watchers::LinkWatchers;
 use crate::backend::{BackendInfo, Limits, Lookup, Request, Response};
 use crate::codec::{ByteReader, Malformed, decode_all};
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::{Format, FormatRange};
+use crate::format::FormatRange;
 use crate::ids::{ClusterId, Revision};
 use crate::remote::frame::{
-    ClientFrame, FRAME_OVERHEAD_BYTES, FrameReader, MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES,
-    MemberFrame, MemberMessage, WAIT_OVERHEAD_BYTES,
+    ClientFrame, FRAME_OVERHEAD_BYTES, MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES, MemberFrame,
+    MemberMessage, RelayedWrite, WAIT_OVERHEAD_BYTES,
 };
 use crate::remote::link::{LinkEnd, LinkFailure};
+use crate::remote::stream::{LinkStream, MAX_WINDOW_BYTES};
 use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
+use crate::state_machine::{Command, CommandResponse};
 use crate::sync::atomic::Ordering;
 use crate::time::Instant;
-use crate::watch_hub::WatchSpec;
+use crate::transport::Lane;
+use crate::watch_hub::{NotifierQueue, WatchSpec};
 
 /// At this number of pending requests, the link processes no further frames. A client that keeps
 /// its own limits reaches it only with requests that it has given up.
@@ -32,11 +35,11 @@ const MAX_REQUESTS: usize = 4 * MAX_READS;
 /// The number of pending requests that a link may have even if the node is busy with others.
 const ASSURED_REQUESTS: usize = 2;
 
-/// The link produces no further messages in one call when it has this many bytes to write.
-const OUTPUT_BYTES: usize = 64 << 10;
+/// At this size of the pending renewals, the link processes no further ones.
+const MAX_RENEWAL_BYTES: usize = 256 << 10;
 
-/// The link reads ahead until it has this many bytes and a complete frame.
-const INPUT_BYTES: usize = 64 << 10;
+/// What the link reads ahead in addition to its largest frame: the window, and some renewals.
+const INPUT_BYTES: usize = MAX_WINDOW_BYTES + (64 << 10);
 
 /// The maximum number of frames, and of polls of each kind, before other tasks of the thread run.
 const MAX_STEPS: usize = 128;
@@ -45,11 +48,12 @@ pub(super) struct MemberLink {
     client: Arc<ServedClient>,
     limits: Limits,
     stage: LinkStage,
-    input: FrameReader,
-    output: BytesMut,
+    stream: LinkStream,
     /// The writes and the reads, by numbers of this link. They cannot be cancelled, because they
     /// stay in the node until they end.
     requests: LinkTasks,
+    /// The requests from the urgent lane.
+    renewals: LinkTasks,
     last_request: u64,
     /// What the link has added to [`pending`](super::ClientServerShared::pending).
     counted: [usize; 2],
@@ -78,14 +82,15 @@ enum LinkStage {
 
 impl MemberLink {
     pub(super) fn new(client: ServedClient) -> Self {
+        client.server.links.fetch_add(1, Ordering::Relaxed);
         Self {
             limits: client.store.limits(),
             ponged_at: client.store.now(),
             client: Arc::new(client),
             stage: LinkStage::New,
-            input: FrameReader::default(),
-            output: BytesMut::new(),
+            stream: LinkStream::default(),
             requests: LinkTasks::default(),
+            renewals: LinkTasks::default(),
             last_request: 0,
             counted: [0; 2],
             writes: BTreeSet::new(),
@@ -101,22 +106,32 @@ impl MemberLink {
         FRAME_OVERHEAD_BYTES + if is_welcomed { self.limits.max_request_bytes } else { 0 }
     }
 
-    /// Returns whether the next frame has arrived and may be processed.
-    fn can_process(&self) -> bool {
+    /// Returns whether the next frame of a lane has arrived and may be processed.
+    fn can_process(&self, lane: Lane) -> bool {
+        let is_urgent = lane == Lane::Urgent;
+        let (tasks, completed) =
+            if is_urgent { (&self.renewals, 0) } else { (&self.requests, self.completed.len()) };
         matches!(self.stage, LinkStage::New | LinkStage::Welcomed(_))
-            && !self.input.is_incomplete(self.max_frame_bytes())
-            && self.requests.len() + self.completed.len() < MAX_REQUESTS
-            && self.requests.bytes() < 3 * MAX_FLIGHT_BYTES
-            && (self.requests.len() < ASSURED_REQUESTS || !self.is_node_busy())
+            && self.stream.has_frame(lane)
+            && (is_urgent || self.stream.has_room())
+            && tasks.len() + completed < MAX_REQUESTS
+            && tasks.bytes() < if is_urgent { MAX_RENEWAL_BYTES } else { 3 * MAX_FLIGHT_BYTES }
+            && (tasks.len() < ASSURED_REQUESTS || !self.is_node_busy(lane))
     }
 
     /// Returns whether the clients have half of the requests that the node accepts.
     ///
     /// Busy clients then wait, and leave the rest to the others and to the callers on the node.
-    fn is_node_busy(&self) -> bool {
+    fn is_node_busy(&self, lane: Lane) -> bool {
         let [requests, bytes] = &self.client.server.pending;
         requests.load(Ordering::Relaxed) >= self.limits.max_pending_requests / 2
-            || bytes.load(Ordering::Relaxed) >= self.limits.max_pending_bytes / 2
+            || (lane == Lane::Bulk
+                && bytes.load(Ordering::Relaxed) >= self.limits.max_pending_bytes / 2)
+    }
+
+    /// Returns the number and the size of the requests that the link has in the node.
+    fn pending(&self) -> [usize; 2] {
+        [self.requests.len() + self.renewals.len(), self.requests.bytes() + self.renewals.bytes()]
     }
 
     /// Sets the number and the size of the requests that the link has in the node.
@@ -129,18 +144,18 @@ impl MemberLink {
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.output.len() < OUTPUT_BYTES
-    }
-
-    fn process_frames(&mut self) -> Result<(), Malformed> {
+    fn process_frames(&mut self, lane: Lane) -> Result<(), Malformed> {
         for _ in 0..MAX_STEPS {
-            if !self.can_process() {
+            if !self.can_process(lane) {
                 break;
             }
-            let frame = self.input.next(self.max_frame_bytes())?.expect("the frame is complete");
+            let frame = self.stream.next_frame(lane).expect("the frame is complete");
             let bytes = frame.len();
             match (self.stage, ClientFrame::decode(frame)?) {
+                (LinkStage::Welcomed(_), ClientFrame::Write(write)) if lane == Lane::Urgent => {
+                    self.relay(lane, write, bytes)?;
+                }
+                _ if lane == Lane::Urgent => return Err(Malformed { what: "urgent frame" }),
                 (LinkStage::New, ClientFrame::Hello { formats, cluster, seen }) => {
                     self.greet(formats, cluster, seen);
                 }
@@ -148,36 +163,43 @@ impl MemberLink {
                 _ => return Err(Malformed { what: "first frame" }),
             }
         }
+        self.stream.check()
+    }
+
+    fn relay(&mut self, lane: Lane, write: RelayedWrite, bytes: usize) -> Result<(), Malformed> {
+        // Each duplicate of a small write could cause a large response.
+        if !self.writes.insert(write.sequence) {
+            return Err(Malformed { what: "sequence of a write" });
+        }
+        if lane == Lane::Urgent && !Command::is_renewal_without_header(&write.command) {
+            return Err(Malformed { what: "urgent write" });
+        }
+        let (client, sequence) = (Arc::clone(&self.client), write.sequence);
+        self.spawn(lane, bytes, async move {
+            MemberMessage::Written { sequence, response: applied(client.relay(write).await) }
+        });
         Ok(())
     }
 
     fn greet(&mut self, formats: FormatRange, cluster: ClusterId, seen: Revision) {
         self.stage = LinkStage::Greeted(seen);
         let client = Arc::clone(&self.client);
-        self.spawn(0, async move {
+        self.spawn(Lane::Bulk, 0, async move {
             client.welcome(formats, cluster, seen).await.unwrap_or_else(MemberMessage::Refused)
         });
     }
 
     fn process(&mut self, frame: ClientFrame, bytes: usize) -> Result<(), Malformed> {
         let client = Arc::clone(&self.client);
-        let applied = |result: Result<_>| result.map_or_else(Response::Failed, Response::Applied);
         match frame {
             ClientFrame::Hello { .. } => return Err(Malformed { what: "second hello" }),
+            ClientFrame::Write(write) => self.relay(Lane::Bulk, write, bytes)?,
             ClientFrame::Ping { number } => self.ping = Some(number),
             ClientFrame::OpenOrigin => {
-                self.spawn(bytes, async move {
+                self.spawn(Lane::Bulk, bytes, async move {
                     MemberMessage::Origin(applied(client.open_origin().await))
                 });
             }
-            // Each duplicate of a small write could cause a large response.
-            ClientFrame::Write(write) if !self.writes.insert(write.sequence) => {
-                return Err(Malformed { what: "sequence of a write" });
-            }
-            ClientFrame::Write(write) => self.spawn(bytes, async move {
-                let sequence = write.sequence;
-                MemberMessage::Written { sequence, response: applied(client.relay(write).await) }
-            }),
             ClientFrame::Lookup { id, timeout, lookup } => {
                 self.look_up(id, lookup, timeout, bytes)?;
             }
@@ -220,7 +242,7 @@ impl MemberLink {
             MemberMessage::Reply { id, response: result.unwrap_or_else(Response::Failed) }
         };
         if !waits {
-            self.spawn(bytes, task);
+            self.spawn(Lane::Bulk, bytes, task);
             return Ok(());
         }
         match self.check_wait_room(bytes) {
@@ -248,10 +270,16 @@ impl MemberLink {
         self.send(MemberMessage::Reply { id, response: Response::Failed(error) });
     }
 
-    fn spawn(&mut self, bytes: usize, task: impl Future<Output = MemberMessage> + Send + 'static) {
+    fn spawn(
+        &mut self,
+        lane: Lane,
+        bytes: usize,
+        task: impl Future<Output = MemberMessage> + Send + 'static,
+    ) {
         self.last_request += 1;
-        self.requests.spawn(self.last_request, bytes, task);
-        self.count_pending([self.requests.len(), self.requests.bytes()]);
+        let tasks = if lane == Lane::Urgent { &mut self.renewals } else { &mut self.requests };
+        tasks.spawn(self.last_request, bytes, task);
+        self.count_pending(self.pending());
     }
 
     fn poll_requests(&mut self) {
@@ -263,7 +291,35 @@ impl MemberLink {
                 }
             }
         }
-        self.count_pending([self.requests.len(), self.requests.bytes()]);
+        self.count_pending(self.pending());
+    }
+
+    fn poll_renewals(&mut self) {
+        for _ in 0..self.renewals.ready().queued().min(MAX_STEPS) {
+            self.renewals.poll_next().into_iter().for_each(|it| self.send_in(Lane::Urgent, it));
+        }
+    }
+
+    /// Sends the results of the requests from the bulk lane, and the events that they have caused.
+    fn poll_bulk(&mut self) {
+        self.poll_requests();
+        let has_written =
+            self.completed.iter().any(|it| matches!(it, MemberMessage::Written { .. }));
+        if has_written && self.waits.bytes() + self.watchers.bytes() > 0 {
+            self.client.server.backend.watches().catch_up();
+        }
+        self.poll_waits();
+        self.poll_watchers();
+        // One message in any case, so that busy watchers do not hold back the requests.
+        while let Some(message) = self.completed.pop_front() {
+            self.send(message);
+            if !self.stream.has_room() {
+                break;
+            }
+        }
+        if matches!(self.stage, LinkStage::Welcomed(_)) {
+            self.pong();
+        }
     }
 
     fn poll_waits(&mut self) {
@@ -274,7 +330,7 @@ impl MemberLink {
 
     fn poll_watchers(&mut self) {
         for _ in 0..self.watchers.ready().queued().min(MAX_STEPS) {
-            if self.has_room() {
+            if self.stream.has_room() {
                 self.watchers.poll_next().into_iter().for_each(|message| self.send(message));
             }
         }
@@ -284,7 +340,8 @@ impl MemberLink {
     fn pong(&mut self) {
         let (server, timeout) = (&self.client.server, self.limits.election_timeout);
         let now = server.store.now();
-        let is_arriving = self.input.buffered() > 0 && now.since(self.ponged_at) >= timeout / 2;
+        let is_arriving =
+            self.stream.unread_bytes() > 0 && now.since(self.ponged_at) >= timeout / 2;
         let Some(number) = self.ping.take().or(is_arriving.then_some(0)) else { return };
         self.ponged_at = now;
         server.reservations.expire(now);
@@ -299,11 +356,19 @@ impl MemberLink {
         let matched = if self.watchers.bytes() > 0 { watches.catch_up() } else { Revision::new(0) };
         let watched = if self.watchers.are_idle(matched) { matched } else { Revision::new(0) };
         let (is_current, has_leader) = (is_current_within(timeout), watches.has_leader());
-        self.send(MemberMessage::Pong { number, is_current, has_leader, watched });
+        let clients = server.links.load(Ordering::Relaxed);
+        self.send(MemberMessage::Pong { number, is_current, has_leader, watched, clients });
+    }
+
+    fn send(&mut self, message: MemberMessage) {
+        self.send_in(Lane::Bulk, message);
     }
 
     /// Adds a message to the output, or ends the link if this member no longer serves the client.
-    fn send(&mut self, message: MemberMessage) {
+    fn send_in(&mut self, lane: Lane, message: MemberMessage) {
+        if let MemberMessage::Written { sequence, .. } = &message {
+            self.writes.remove(sequence);
+        }
         let info = self.client.store.info();
         self.stage = match (self.stage, &message) {
             (LinkStage::Ended, _) => return,
@@ -321,9 +386,12 @@ impl MemberLink {
             }
             _ => return self.stage = LinkStage::Ended,
         };
-        MemberFrame { term: info.term, revision: info.revision, message }
-            .write_to(&mut self.output);
+        self.stream.send(lane, &MemberFrame { term: info.term, revision: info.revision, message });
     }
+}
+
+fn applied(result: Result<CommandResponse>) -> Response {
+    result.map_or_else(Response::Failed, Response::Applied)
 }
 
 /// Returns whether a request has failed because the node ends. The client repeats it elsewhere.
@@ -337,96 +405,41 @@ fn reports_shutdown(message: &MemberMessage) -> bool {
     error.is_closed() || error.is_halted()
 }
 
-impl ServedClient {
-    /// Waits until this member can serve a client that has seen a revision of a cluster.
-    async fn welcome(
-        &self,
-        formats: FormatRange,
-        cluster: ClusterId,
-        seen: Revision,
-    ) -> Result<MemberMessage> {
-        self.store.check_open()?;
-        self.store.local_reader()?;
-        let (before, limits) = (self.store.info(), self.store.limits());
-        // The read also keeps a new client from choosing a cluster that may never open.
-        if before.cluster != cluster || before.revision < seen {
-            self.submit::<()>(Request::Read, limits.election_timeout).await?;
-        }
-        let info = self.store.info();
-        if cluster.get() != 0 && (info.cluster != cluster || info.revision < seen) {
-            // The text has no current revision, so that the client lists it once for all members.
-            let cause = if info.cluster == cluster {
-                format!("the member lacks revision {seen}, which the client has seen")
-            } else {
-                format!("the member is in cluster {}, but the client in {cluster}", info.cluster)
-            };
-            let text = format!("{cause}: if the cluster was replaced, connect anew");
-            return Err(Error::new(ErrorKind::Foreign, text));
-        }
-        let format = link_format(info.format, limits.formats, formats)?;
-        Ok(MemberMessage::Welcome { format, cluster: info.cluster, member: info.member, limits })
-    }
-}
-
-/// Returns the format of a link: that of the cluster, or the one before for an older client.
-fn link_format(cluster: Format, member: FormatRange, client: FormatRange) -> Result<Format> {
-    let format = cluster.min(client.newest());
-    if member.contains(format) && client.contains(format) {
-        return Ok(format);
-    }
-    let older = if format < cluster { "the client" } else { "the members" };
-    let text = format!(
-        "the client supports {client}, but the cluster has format {cluster}, and the member \
-         supports {member}: upgrade {older}"
-    );
-    Err(Error::new(ErrorKind::UnsupportedFormat, text))
-}
-
 impl LinkEnd for MemberLink {
     fn receive(&mut self, bytes: &[u8]) {
-        self.input.push(bytes);
+        self.stream.receive(bytes, self.max_frame_bytes());
     }
 
     fn wants_input(&self) -> bool {
-        self.input.buffered() < INPUT_BYTES || self.input.is_incomplete(self.max_frame_bytes())
+        self.stream.unread_bytes() < self.max_frame_bytes() + INPUT_BYTES
     }
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        if let Err(cause) = self.process_frames() {
+        let (has_room, lanes) = (self.stream.has_room(), [Lane::Urgent, Lane::Bulk]);
+        if let Err(cause) = lanes.into_iter().try_for_each(|lane| self.process_frames(lane)) {
             self.send(MemberMessage::Refused(
                 Error::invalid("the client has sent an invalid frame").because(cause),
             ));
         }
-        self.poll_requests();
-        let has_written =
-            self.completed.iter().any(|it| matches!(it, MemberMessage::Written { .. }));
-        if has_written && self.waits.bytes() + self.watchers.bytes() > 0 {
-            self.client.server.backend.watches().catch_up();
+        self.poll_renewals();
+        if has_room {
+            self.poll_bulk();
         }
-        self.poll_waits();
-        self.poll_watchers();
-        // One message in any case, so that busy watchers do not hold back the requests.
-        while let Some(message) = self.completed.pop_front() {
-            if let MemberMessage::Written { sequence, .. } = &message {
-                self.writes.remove(sequence);
-            }
-            self.send(message);
-            if !self.has_room() {
-                break;
-            }
-        }
-        if matches!(self.stage, LinkStage::Welcomed(_)) {
-            self.pong();
-        }
-        if !self.output.is_empty() {
-            return Poll::Ready(Some(std::mem::take(&mut self.output).freeze()));
-        }
-        if matches!(self.stage, LinkStage::Ended) {
-            return Poll::Ready(None);
+        let output = self.stream.take_output(self.client.store.now(), self.election_timeout());
+        let has_ended = matches!(self.stage, LinkStage::Ended) && self.stream.unsent_bytes() == 0;
+        if output.is_some() || has_ended {
+            return Poll::Ready(output);
         }
         self.completed.shrink_to_fit();
+        let waits_for = |queue: &NotifierQueue| queue.wait(context.waker());
+        let is_idle = waits_for(self.renewals.ready())
+            && !lanes.into_iter().any(|lane| self.can_process(lane));
+        if is_idle && !self.stream.has_room() {
+            // A full window is like a write that is blocked.
+            return self.poll_closed(context).map(|()| None);
+        }
         let queues = [self.requests.ready(), self.waits.ready(), self.watchers.ready()];
-        if !queues.iter().all(|queue| queue.wait(context.waker())) || self.can_process() {
+        if !is_idle || !queues.into_iter().all(waits_for) {
             context.waker().wake_by_ref();
         }
         Poll::Pending
@@ -454,47 +467,7 @@ impl LinkEnd for MemberLink {
 impl Drop for MemberLink {
     fn drop(&mut self) {
         self.count_pending([0; 2]);
+        self.client.server.links.fetch_sub(1, Ordering::Relaxed);
         self.client.server.reservations.end_link(self.client.number);
     }
-}
-
-/// A link that sends one refusal, after the client has spoken.
-///
-/// A transport that closed a socket with unread bytes could discard the refusal.
-pub(super) struct RefusedLink {
-    refusal: Option<Bytes>,
-    has_received: bool,
-}
-
-impl RefusedLink {
-    pub(super) fn new(error: Error) -> Self {
-        let (mut refusal, (term, revision)) = (BytesMut::new(), Default::default());
-        MemberFrame { term, revision, message: MemberMessage::Refused(error) }
-            .write_to(&mut refusal);
-        Self { refusal: Some(refusal.freeze()), has_received: false }
-    }
-}
-
-impl LinkEnd for RefusedLink {
-    fn receive(&mut self, _: &[u8]) {
-        self.has_received = true;
-    }
-
-    fn wants_input(&self) -> bool {
-        true
-    }
-
-    fn poll_output(&mut self, _: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        if self.has_received { Poll::Ready(self.refusal.take()) } else { Poll::Pending }
-    }
-
-    fn poll_closed(&mut self, _: &mut Context<'_>) -> Poll<()> {
-        Poll::Pending
-    }
-
-    fn election_timeout(&self) -> Duration {
-        Duration::from_secs(1)
-    }
-
-    fn fail(&mut self, _: LinkFailure) {}
 }

@@ -1,5 +1,6 @@
 //! The member's side of clients: it runs their requests on a restricted handle.
 
+mod greeting;
 mod link;
 mod lookups;
 mod relay;
@@ -12,7 +13,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::link::{MemberLink, RefusedLink};
+use self::greeting::RefusedLink;
+use self::link::MemberLink;
 use self::reservations::Reservations;
 use super::Link;
 use crate::api::{Access, Store};
@@ -50,6 +52,8 @@ struct ClientServerShared {
     store: Store,
     reservations: Reservations,
     last_link: AtomicU64,
+    /// The number of open links.
+    links: AtomicU64,
     /// The number and the size of the pending requests of all links whose clients read.
     pending: [AtomicUsize; 2],
     /// When the last read was submitted that confirms the state for pings, in nanoseconds.
@@ -59,12 +63,13 @@ struct ClientServerShared {
 impl ClientServer {
     pub(crate) fn new(backend: Arc<dyn Backend>) -> Self {
         let store = Store::new(Arc::clone(&backend));
-        let (reservations, last_link, pending, confirming_since) = Default::default();
+        let (reservations, last_link, links, pending, confirming_since) = Default::default();
         let shared = ClientServerShared {
             backend,
             store,
             reservations,
             last_link,
+            links,
             pending,
             confirming_since,
         };
@@ -87,7 +92,11 @@ impl ClientServer {
         Link::new(MemberLink::new(ServedClient {
             number: self.shared.last_link.fetch_add(1, Ordering::Relaxed),
             owns_all_leases: access.owns_all_leases(),
-            store: self.shared.store.restricted(access.of_client(name.clone())),
+            store: self
+                .shared
+                .store
+                .restricted(access.of_client(name.clone()))
+                .with_share(name.clone()),
             name,
             server: Arc::clone(&self.shared),
             scan_turn: tasks::ScanTurn::default(),

@@ -30,7 +30,8 @@ impl fmt::Display for EnvelopeBody {
             Self::Records { records, .. } => {
                 write!(f, "records: {}", crate::codec::byte_strings(records).count())
             }
-            Self::DiskFull => f.write_str("disk full"),
+            Self::DiskFull { allows_cleanup: false } => f.write_str("disk full"),
+            Self::DiskFull { allows_cleanup: true } => f.write_str("disk nearly full"),
             Self::Hash { report, .. } => write!(f, "hash at {}/{}", report.index, report.term),
             Self::Hello(hello) => {
                 write!(f, "hello of boot {}, view {}", hello.boot, hello.view.version)?;

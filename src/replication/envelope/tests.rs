@@ -43,7 +43,7 @@ fn bodies() -> Vec<EnvelopeBody> {
         EnvelopeBody::ReadIndex { request: 5 },
         EnvelopeBody::ReadIndexResponse { request: 5, index: Index::new(6) },
         EnvelopeBody::Chunk { transfer: 1, offset: 2, bytes },
-        EnvelopeBody::DiskFull,
+        EnvelopeBody::DiskFull { allows_cleanup: true },
         EnvelopeBody::Hash {
             report: HashReport { index: Index::new(9), term: Term::new(2), hash: 5 },
             wants_reply: true,
@@ -176,7 +176,8 @@ fn an_invalid_body_is_rejected() {
         for body in [b"".as_slice(), &[0xff; 7], &[0xff; 64]] {
             let opened = Envelope::open(&to(), FROM, sealed(&bodies()[0])).unwrap();
             let mut envelope = opened.with_body(kind, Bytes::from(body));
-            let is_valid = kind == EnvelopeBody::DiskFull.kind() && body.is_empty();
+            let is_valid = kind == EnvelopeBody::DiskFull { allows_cleanup: true }.kind()
+                && matches!(body[..], [0 | 1]);
             assert_eq!(envelope.take_body().is_ok(), is_valid, "kind {kind}: {body:?}");
         }
     }

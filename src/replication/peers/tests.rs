@@ -153,7 +153,11 @@ fn only_envelopes_between_bound_directories_are_accepted() {
     peers.update(&Membership::new([member(2, Some(Incarnation::new(9))), member(3, None)]));
     peers.add_stranger(Peer::new(NodeId::new(4), "d", "d:1"), NOW);
     let mut accepts = |sender: EnvelopeAddress, meant| {
-        let sealed = EnvelopeBody::DiskFull.seal(&sender, receiver.node, Incarnation::new(meant));
+        let sealed = EnvelopeBody::DiskFull { allows_cleanup: false }.seal(
+            &sender,
+            receiver.node,
+            Incarnation::new(meant),
+        );
         peers.check_sender(&Envelope::open(&receiver, sender.node, sealed).unwrap(), NOW)
     };
     assert!(accepts(address(2, 9), 5));

@@ -71,5 +71,20 @@ impl Replica {
         });
         disk.set_backlog(cx, is_own && snapshots.is_overdue(cx, mvcc), is_apply_overdue);
         self.consensus.set_disk_overdue(disk.is_overdue());
+        self.check_space();
+    }
+
+    /// Keeps room on the disk for the next snapshot. Runs once per tick, and after a measurement.
+    pub(in crate::replication) fn check_space(&mut self) {
+        let is_own = self.snapshots.saved.is_some() && self.has_own_state();
+        let Self { cx, snapshots, disk, machine, .. } = self;
+        let (mvcc, was_full) = (machine.mvcc(), disk.is_full());
+        disk.set_needed(cx, if is_own { snapshots.next_bytes(mvcc) } else { 0 }, snapshots.index());
+        if is_own {
+            snapshots.check_space(cx, mvcc, disk.space);
+        }
+        if disk.is_full() != was_full {
+            self.report_disk();
+        }
     }
 }

@@ -39,6 +39,7 @@ use self::outgoing::OutgoingTransfer;
 pub use self::records::MAX_READS_PER_MEMBER;
 use super::consensus::Consensus;
 use super::context::Context;
+use super::disk::DiskSpace;
 use super::io::{Output, SnapshotFile};
 use crate::ids::{BootId, Index, NodeId, Revision};
 use crate::mvcc::{Mvcc, ValueFiles};
@@ -84,7 +85,7 @@ pub struct Snapshots {
     pub retry_at: Instant,
     /// The delay between the last failed snapshot and the next one.
     retry_delay: Duration,
-    /// Why the last snapshot could not be stored, until one is.
+    /// Why the last snapshot could not be stored. The next stored snapshot clears it.
     pub failure: Option<String>,
     /// The number of the last outgoing transfer.
     last_transfer: u64,
@@ -191,6 +192,34 @@ impl Snapshots {
         self.is_cleanup_due = !self.is_busy(cx)
             && cx.now.since(self.started_at) >= cx.settings.stall_timeout()
             && mvcc.files().is_some_and(needs_rewrite);
+    }
+
+    /// Returns about how much space the snapshots of the applied entries still need.
+    pub fn next_bytes(&self, mvcc: &Mvcc) -> u64 {
+        let log_bytes = self.log_bytes + self.writing.map_or(0, |writing| writing.log_bytes);
+        // A history file has each key twice.
+        let records = log_bytes.max(self.unsaved_value_bytes(mvcc));
+        // Data that is deleted frees space only after its file is rewritten.
+        let rewrite = mvcc.files().map_or(0, |files| files.largest_file_bytes() / 2);
+        records + records / 4 + rewrite + self.saved.as_ref().map_or(0, |saved| saved.file_bytes)
+    }
+
+    /// Notes whether a snapshot would free space on a disk that has little.
+    pub fn check_space(&mut self, cx: &Context, mvcc: &Mvcc, space: DiskSpace) {
+        if space == DiskSpace::Ample || self.is_busy(cx) {
+            return;
+        }
+        let (age, margin) = (cx.now.since(self.started_at), cx.settings.disk_margin_bytes);
+        let (kept, files) = (mvcc.stats().bytes as u64, mvcc.files());
+        let has_freed = files.is_some_and(|it| it.record_bytes() > kept + kept / 7 + margin / 16)
+            && mvcc.is_gc_complete();
+        // The last snapshot may have lacked room for a rewrite, or have ended within a segment. It
+        // may also have kept an older one for a transfer.
+        let pause =
+            cx.settings.stall_timeout() * if has_freed || self.log_bytes > 0 { 1 } else { 6 };
+        self.is_cleanup_due |= self.log_bytes.max(self.unsaved_value_bytes(mvcc)) >= margin / 4
+            || (has_freed && mvcc.collected() != self.collected && age >= cx.settings.election)
+            || (space >= DiskSpace::Low && age >= pause);
     }
 
     /// Returns whether a snapshot has yet to replace the files that were repaired.

@@ -94,6 +94,10 @@ impl HistoryDir {
         ids.iter().map(|id| remove(self.path(*id))).fold(Ok(()), Result::and)
     }
 
+    pub(super) fn free_bytes(&self) -> u64 {
+        crate::storage::vfs::free_bytes(&*self.vfs, &self.dir)
+    }
+
     /// Makes the names of all files durable.
     pub(super) fn sync(&self) -> Result<()> {
         self.vfs.sync_dir(&self.dir).map_err(io_context("sync", &self.dir))

@@ -143,6 +143,10 @@ impl ValueFiles for HistoryFiles {
         self.files.iter().filter(|file| !file.is_damaged()).map(|it| it.entry.record_bytes).sum()
     }
 
+    fn largest_file_bytes(&self) -> u64 {
+        self.files.iter().map(|it| it.entry.record_bytes).max().unwrap_or(0)
+    }
+
     fn file_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.file_bytes()).sum()
     }

@@ -127,6 +127,11 @@ impl HistoryStore {
         Ok(catch_up)
     }
 
+    /// Returns the free space of the disk, or `u64::MAX` if it is unknown.
+    pub fn free_bytes(&self) -> u64 {
+        self.dir.free_bytes()
+    }
+
     /// Closes the files that are open for random reads.
     pub fn close_files(&self) {
         self.dir.close_files();

@@ -2,6 +2,7 @@
 //!
 //! - A file whose records are all freed is dropped.
 //! - A file that is at least half freed, or damaged, is rewritten with the records that are left.
+//! - On a disk with little space, an eighth is enough, if the rest of the file fits.
 //! - If there are many small files, the smallest neighbors are merged.
 //!
 //! A rewrite that fails changes nothing, and does not fail the snapshot.
@@ -24,6 +25,9 @@ const REWRITE_FACTOR: u64 = 2;
 /// Files are merged if there are more than this many, plus one for each `BYTES_PER_EXTRA_FILE`.
 const MAX_SMALL_FILES: usize = 64;
 const BYTES_PER_EXTRA_FILE: u64 = 16 << 20;
+
+/// Rewrites leave this much of the disk free, or a quarter of what is free.
+const MIN_FREE_BYTES: u64 = 8 << 20;
 
 /// The number of neighbors that are merged.
 const MERGED_FILES: usize = 8;
@@ -51,7 +55,9 @@ pub(super) fn save(
     let appended = append(dir, history, pause)?;
     let mut old = old_files(history);
     let appended_bytes: u64 = appended.iter().map(|file| file.entry.record_bytes).sum();
-    select_rewrites(&mut old, FILE_BYTES.max(appended_bytes * REWRITE_FACTOR));
+    let free = dir.free_bytes();
+    let room = free - MIN_FREE_BYTES.min(free / 4);
+    select_rewrites(&mut old, FILE_BYTES.max(appended_bytes * REWRITE_FACTOR), room);
     let (mut files, mut is_rewrite_overdue) = (Vec::new(), false);
     for run in old.chunk_by(|a, b| a.is_selected && b.is_selected) {
         let positions = run[0].positions.start..run[run.len() - 1].positions.end;
@@ -117,11 +123,17 @@ fn old_files(history: &PinnedHistory) -> Vec<OldFile> {
 }
 
 /// Selects the damaged files, half freed ones with up to `budget` bytes of records, and small ones.
-fn select_rewrites(old: &mut [OldFile], mut budget: u64) {
+///
+/// The selected freed files have at most `room` bytes of records.
+fn select_rewrites(old: &mut [OldFile], mut budget: u64, mut room: u64) {
+    let min_freed_divisor = if room < FILE_BYTES { 8 } else { 2 };
     for old in old.iter_mut().filter(|old| old.is_readable) {
-        let is_half_freed = old.live_bytes * 2 <= old.file.entry.record_bytes;
-        old.is_selected = old.file.is_damaged() || (is_half_freed && budget > 0);
-        budget = budget.saturating_sub(if old.is_selected { old.live_bytes } else { 0 });
+        let freed = old.file.entry.record_bytes.saturating_sub(old.live_bytes);
+        let is_worthwhile = freed * min_freed_divisor >= old.file.entry.record_bytes;
+        old.is_selected =
+            old.file.is_damaged() || (is_worthwhile && budget > 0 && old.live_bytes <= room);
+        let bytes = if old.is_selected { old.live_bytes } else { 0 };
+        (budget, room) = (budget.saturating_sub(bytes), room.saturating_sub(bytes));
     }
 
     let live_bytes = |files: &[OldFile]| files.iter().map(|old| old.live_bytes).sum::<u64>();

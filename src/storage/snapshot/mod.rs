@@ -100,6 +100,8 @@ struct SnapshotDirState {
     /// The snapshots that another member received parts of since the last one was written. They do
     /// not count either, because a transfer can take longer than the time between two snapshots.
     sent: VecSet<LogPosition>,
+    /// The same, from before the last snapshot was written.
+    sent_before: VecSet<LogPosition>,
     /// An incomplete received file that no [`IncomingSnapshot`] has open.
     partial: Option<incoming::PartialSnapshot>,
     /// The number of damaged snapshots that the open has found.
@@ -149,15 +151,25 @@ impl SnapshotStore {
     /// Checks the whole content of the newest snapshot file on the device.
     pub(super) fn verify_newest(&self) -> Result<()> {
         let newest = self.inner.state.lock().infos.keys().next_back().copied();
-        let Some(path) = newest.map(|key| self.path(key)) else { return Ok(()) };
+        let Some((key, path)) = newest.map(|key| (key, self.path(key))) else { return Ok(()) };
         let file = self.inner.vfs.open_direct(&path).map_err(io_context("open", &path))?;
-        file::open(file, &path)?.1.verify().map(drop)
+        let (header, sections) = file::open(file, &path)?;
+        self.inner.check_header(&path, key, &header)?;
+        sections.verify().map(drop)
     }
 
     /// Removes the oldest snapshots if more than `max` count.
     pub(super) fn prune_to(&self, max: usize) {
         let sent = self.inner.state.lock().sent.clone();
         self.inner.prune_to(max, &sent);
+    }
+
+    /// Removes all older snapshots, except those whose transfer may still be running.
+    pub fn prune_older(&self) {
+        let state = self.inner.state.lock();
+        let sent = state.sent.iter().chain(state.sent_before.iter()).copied().collect();
+        drop(state);
+        self.inner.prune_to(1, &sent);
     }
 
     /// Returns the history files that the snapshots share.
@@ -392,6 +404,7 @@ impl SnapshotDir {
     /// A failure only costs space. The next call tries again.
     fn prune(&self) {
         let sent = std::mem::take(&mut self.state.lock().sent);
+        self.state.lock().sent_before.clone_from(&sent);
         self.prune_to(self.max_snapshots, &sent);
     }
 

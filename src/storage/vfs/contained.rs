@@ -55,6 +55,10 @@ impl Vfs for ContainedVfs {
         Ok(Box::new(ContainedFile(file)))
     }
 
+    fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
+        contain(|| self.0.free_bytes(dir))
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         contain(|| self.0.rename(from, to))
     }

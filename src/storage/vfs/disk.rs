@@ -110,11 +110,17 @@ impl Vfs for Disk {
     #[cfg(target_os = "linux")]
     fn open_direct(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
         match super::direct::DirectFile::open(path) {
-            Err(error) if error.kind() == ErrorKind::InvalidInput => {
-                self.open(path, OpenMode::Read)
-            }
+            Err(error) if error.kind() != ErrorKind::NotFound => self.open(path, OpenMode::Read),
             file => Ok(Box::new(file?)),
         }
+    }
+
+    /// Returns the space that `df` shows as available.
+    #[cfg(target_os = "linux")]
+    fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
+        let stats = rustix::fs::statvfs(dir)?;
+        // A file system without a size, such as `ramfs`, reports only zeros.
+        Ok((stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

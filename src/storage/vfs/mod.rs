@@ -49,6 +49,11 @@ pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
         .map_err(|error| Error::io(format!("cannot make {path:?} an absolute path"), error))
 }
 
+/// Returns the free space for a directory, or `u64::MAX` if it is unknown.
+pub(crate) fn free_bytes(vfs: &dyn Vfs, dir: &Path) -> u64 {
+    vfs.free_bytes(dir).ok().flatten().unwrap_or(u64::MAX)
+}
+
 /// A file system in which a node keeps its log, its snapshots and its history files.
 ///
 /// [`Disk`](crate::Disk) is the file system of the operating system. Implement this trait to keep
@@ -205,6 +210,18 @@ pub trait Vfs: Send + Sync + 'static {
     /// Fails with [`NotFound`](io::ErrorKind::NotFound) if the directory does not exist. After any
     /// other error, each changed name may or may not be durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// Returns the number of bytes that new files in a directory can still take.
+    ///
+    /// A node uses this to stop taking data before its disk is full. It calls this after about 256
+    /// KiB of its log, so the call must be fast. By default, it returns `None`, for unknown.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file system cannot be asked. The space then counts as unknown.
+    fn free_bytes(&self, _dir: &Path) -> io::Result<Option<u64>> {
+        Ok(None)
+    }
 
     /// Locks the file at `path` without blocking, and creates the file if necessary.
     ///

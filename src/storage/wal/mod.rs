@@ -86,7 +86,7 @@ use super::{Identity, io_context, unless_exhausted};
 use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Index;
-use crate::storage::vfs::Vfs;
+use crate::storage::vfs::{Vfs, free_bytes};
 pub(super) use record::LogStart;
 pub(super) use recover::{RecoveredLog, UnreadLog, list, recover, recover_prefix};
 pub use segment::LogRoom;
@@ -97,6 +97,9 @@ pub(super) use verify::{find_owner, verify_sectors};
 
 /// The maximum number of released segment files that are kept for reuse.
 pub(super) const MAX_SPARES: usize = 2;
+
+/// The size at which a segment is full on a disk with little space.
+const FRUGAL_SEGMENT_BYTES: u64 = 4 << 20;
 
 /// The log start, the hard state and the last entry of a log.
 #[derive(Clone, Debug)]
@@ -149,6 +152,8 @@ pub struct Wal {
     synced: WalState,
     /// The state that includes the records that are not synced yet.
     pending: WalState,
+    /// Whether the disk has little space. The log then has short segments, and no spare files.
+    is_frugal: bool,
     syncs: u64,
     rotations: u64,
     reused_files: u64,
@@ -222,6 +227,7 @@ impl Wal {
             spares,
             synced: state,
             pending,
+            is_frugal: false,
             syncs: 0,
             rotations: 0,
             reused_files: 0,
@@ -291,7 +297,7 @@ impl Wal {
             }
             let mut room = wal.current.allocate(bytes)?;
             // The spare files only make the log faster, so they give way on a full disk.
-            while room != LogRoom::Enough
+            while (room != LogRoom::Enough || wal.is_frugal)
                 && let Some(spare) = wal.spares.pop()
             {
                 let removed = wal.config.vfs.remove(&spare.path);
@@ -324,6 +330,13 @@ impl Wal {
         })
     }
 
+    /// Returns the free space of the disk, and makes the log frugal if that is below `ample_bytes`.
+    pub fn measure_space(&mut self, ample_bytes: u64) -> u64 {
+        let free = free_bytes(&*self.config.vfs, &self.config.dir);
+        self.is_frugal = free < ample_bytes;
+        free
+    }
+
     /// Returns the size and the counters of the log.
     pub fn stats(&self) -> WalStats {
         let sealed: u64 = self.sealed.iter().map(|segment| segment.end).sum();
@@ -339,7 +352,7 @@ impl Wal {
     /// Turns a released segment into a spare file, or removes it.
     fn recycle(&mut self, released: &ClosedSegment) -> Result<()> {
         let (vfs, path) = (&*self.config.vfs, &released.path);
-        if self.spares.len() < MAX_SPARES {
+        if self.spares.len() < MAX_SPARES && !self.is_frugal {
             let spare = path.with_extension("spare");
             vfs.rename(path, &spare).map_err(io_context("rename", path))?;
             self.spares.push(SpareFile { path: spare, file_id: released.header.file_id });
@@ -367,7 +380,9 @@ impl Wal {
     /// is no room for the next segment, the log continues in the current one.
     fn rotate_if_full(&mut self) -> Result<bool> {
         if self.next.is_none() {
-            if self.current.position() < self.config.segment_bytes || !self.is_synced() {
+            let max_bytes = if self.is_frugal { FRUGAL_SEGMENT_BYTES } else { u64::MAX };
+            let max_bytes = max_bytes.min(self.config.segment_bytes);
+            if self.current.position() < max_bytes || !self.is_synced() {
                 return Ok(true);
             }
             let ((sequence, chain), spare) = (self.current.next(), self.spares.last());

@@ -17,6 +17,7 @@ Workloads:
   lease lease-expiry idle-sessions mutex failover
   join member-changes (with --members 3) resize (with --members 1)
   rest soak (not together with others)
+  noisy (with --features tcp)
   with --via clients: put get-lin mutex idle-clients";
 
 /// Measures clusters under load, and prints a line of JSON for each measurement.
@@ -58,9 +59,10 @@ pub(crate) struct LoadOptions {
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     #[arg(default_value_if("workloads", "soak", "1000000"))]
     pub(crate) keys: u64,
-    /// The length of a measurement. The default is 2 for rest, and 1200 for soak
+    /// The length of a measurement. The default is 2 for rest, 60 for noisy, and 1200 for soak
     #[arg(long = "seconds", value_name = "SECONDS", default_value = "10", value_parser = seconds)]
     #[arg(default_value_ifs([("workloads", "rest", "2"), ("workloads", "soak", "1200")]))]
+    #[arg(default_value_if("workloads", "noisy", "60"))]
     pub(crate) span: Duration,
     /// The length of the warm-up. For rest, the default is 0.3
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
@@ -119,6 +121,12 @@ pub(crate) struct LoadOptions {
     /// The memory for values [default: the library's default, and 64 for soak]
     #[arg(long, value_name = "MIB", default_value_if("workloads", "soak", "64"))]
     pub(crate) value_memory_mib: Option<u32>,
+    /// The quota [default: none]
+    #[arg(long, value_name = "MIB")]
+    pub(crate) quota_mib: Option<u32>,
+    /// The offenders of the workload `noisy` [default: all]
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) offenders: Option<Vec<Offender>>,
     /// Maps the history files into memory
     #[arg(long)]
     pub(crate) map_history_files: bool,
@@ -191,6 +199,21 @@ pub(crate) enum RestPart {
     Overwrite,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Offender {
+    None,
+    /// 256 transactions at once, each of which copies 16 values of 900 kB
+    Copies,
+    /// 4 transactions at once, each with 99 conditions on 100,000 keys
+    Conditions,
+    /// 10 clients, each with 300 callers that put 900 kB
+    Flood,
+    /// 6 clients, each with 4 callers that read a prefix of 200 MiB on disk
+    Reads,
+    /// One name that connects until it is refused, by members that may open 128 files
+    Connections,
+}
+
 impl LoadOptions {
     /// Checks the constraints that the parser does not check, such as those between options.
     pub(crate) fn validate(&self) -> Result<(), &'static str> {
@@ -224,6 +247,9 @@ impl LoadOptions {
             return Err("--rest-ms requires --callers threads");
         }
         let runs = |name: &str| self.workloads.iter().any(|workload| workload == name);
+        if runs("noisy") && !cfg!(feature = "tcp") {
+            return Err("noisy requires --features tcp");
+        }
         if self.map_history_files && runs("load") {
             return Err("the workload load has its own Vfs, which excludes --map-history-files");
         }
@@ -242,9 +268,10 @@ impl LoadOptions {
         !self.skip.contains(&part)
     }
 
-    /// Adds the options for snapshots and values to the settings of a member, and lifts its quota.
+    /// Adds the options for snapshots, values and the quota to the settings of a member.
     pub(crate) fn with_storage_settings(&self, config: Config) -> Config {
-        let mut config = config.quota_bytes(u64::MAX).map_history_files(self.map_history_files);
+        let quota = self.quota_mib.map_or(u64::MAX, |mib| u64::from(mib) << 20);
+        let mut config = config.quota_bytes(quota).map_history_files(self.map_history_files);
         if let Some(count) = self.snapshot_count {
             config = config.snapshot_count(count);
         }

@@ -74,15 +74,16 @@ pub(crate) fn anonymous_kib(process: u32) -> f64 {
     status_kib(&process.to_string(), "RssAnon:")
 }
 
-/// Lets this process and its children open as many files as the system allows, as etcd does.
+/// Lets this process and its children open `limit` files, or as many as the system allows.
 #[cfg(feature = "tcp")]
-pub(crate) fn raise_open_file_limit() {
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "only Linux sets it"))]
+pub(crate) fn set_open_file_limit(limit: Option<u64>) {
     #[cfg(target_os = "linux")]
     {
         use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
         let maximum = getrlimit(Resource::Nofile).maximum;
         // After a failure, the clients report that they cannot connect.
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.or(maximum), maximum });
     }
 }
 

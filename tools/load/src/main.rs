@@ -39,7 +39,7 @@
 //! With `--network processes`, this process contains the leader and the callers, and each follower
 //! has its own process. The CPU time includes the followers; the memory and the syncs do not.
 //! `--via clients` has its own workloads, which `clients/mod.rs` describes. `rest.rs` and `soak.rs`
-//! describe the workloads that measure memory and disk use.
+//! describe the workloads that measure memory and disk use. `clients/noisy.rs` describes `noisy`.
 
 #![expect(
     clippy::disallowed_methods,
@@ -125,7 +125,11 @@ fn run_with(options: &LoadOptions) -> BoxResult<()> {
                 clients::generator::run::<quorate::Store>().map_err(|error| error as BoxError)?;
             }
             #[cfg(feature = "tcp")]
-            _ if options.via == args::MemberChoice::Clients => clients::measure(workload, options)?,
+            clients::OFFENDER_WORKLOAD => clients::run_offenders()?,
+            #[cfg(feature = "tcp")]
+            name if name == "noisy" || options.via == args::MemberChoice::Clients => {
+                clients::measure(workload, options)?;
+            }
             "rest" => rest::measure(options)?,
             step if step.starts_with("rest-") => rest::run_step(step, options)?,
             _ => {

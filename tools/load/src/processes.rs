@@ -69,6 +69,9 @@ pub(crate) fn own_command(options: &LoadOptions, workload: &str) -> BoxResult<Co
     if let Some(mib) = options.value_memory_mib {
         command.args(["--value-memory-mib", &mib.to_string()]);
     }
+    if let Some(mib) = options.quota_mib {
+        command.args(["--quota-mib", &mib.to_string()]);
+    }
     if options.map_history_files {
         command.arg("--map-history-files");
     }

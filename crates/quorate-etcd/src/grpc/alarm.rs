@@ -22,6 +22,12 @@ pub async fn alarms(node: &Node) -> quorate::Result<Vec<NodeId>> {
     Ok(members_of(node.store().attributes().list_local(PREFIX).await?.iter().map(|it| &it.0)))
 }
 
+/// Adds this member to a list of alarms while its disk is full. That alarm ends by itself.
+pub(super) fn with_full_disk(mut members: Vec<NodeId>, node: &quorate::Status) -> Vec<NodeId> {
+    members.extend(Some(node.id).filter(|id| node.disk_full && !members.contains(id)));
+    members
+}
+
 /// Returns the key and the value of the attribute that is the alarm of a member.
 pub fn alarm_attribute(member: NodeId) -> (Bytes, Bytes) {
     (format!("{PREFIX}{member}").into(), Bytes::new())
@@ -55,8 +61,13 @@ impl Services {
     /// Converts the error of a write, and raises the alarm of this member if it has no space.
     pub(super) async fn raise_if_no_space(&self, error: quorate::Error) -> EtcdError {
         let id = self.node.id();
-        if error.is_no_space() && alarms(&self.node).await.is_ok_and(|all| !all.contains(&id)) {
-            // If this fails, for example on a full disk, the next rejected write tries again.
+        // A full disk needs no operator to end its alarm.
+        let is_disk = error.io_error().is_some();
+        if error.is_no_space()
+            && !is_disk
+            && alarms(&self.node).await.is_ok_and(|all| !all.contains(&id))
+        {
+            // If this fails, the next rejected write tries again.
             if raise_alarm(&self.store, id).await.is_ok() {
                 tracing::warn!(%error, "raised the alarm NOSPACE: free space, then disarm it");
             }

@@ -121,19 +121,31 @@ struct ConnectionShare {
     pools: ClassPools,
     stall: Notify,
     logins: Semaphore,
+    /// The bytes of the requests that are arriving.
+    arriving: AtomicUsize,
 }
 
 impl Default for ClientConnection {
     fn default() -> Self {
         let pools = ClassPools::new(SHARE_DIVISOR);
         let logins = Semaphore::new(MAX_CONNECTION_LOGINS);
-        Self(Arc::new(ConnectionShare { pools, stall: Notify::new(), logins }))
+        let (stall, arriving) = Default::default();
+        Self(Arc::new(ConnectionShare { pools, stall, logins, arriving }))
     }
 }
 
 impl ClientConnection {
     pub(super) fn of<T>(request: &Request<T>) -> Self {
         request.extensions().get::<Self>().cloned().unwrap_or_default()
+    }
+
+    /// Returns bytes that no other open connection has.
+    pub(super) fn id(&self) -> Vec<u8> {
+        Arc::as_ptr(&self.0).addr().to_le_bytes().into()
+    }
+
+    pub(super) fn arriving_bytes(&self) -> &AtomicUsize {
+        &self.0.arriving
     }
 
     /// Returns the permits for the logins of this connection.

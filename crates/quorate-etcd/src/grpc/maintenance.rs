@@ -8,7 +8,7 @@ use quorate::members::MemberRole;
 use quorate::{ErrorKind, NodeId, Revision};
 use tonic::{Request, Response, Status};
 
-use super::alarm::{disarm_alarm, raise_alarm};
+use super::alarm::{disarm_alarm, raise_alarm, with_full_disk};
 use super::auth::{RpcCaller, UserRights};
 use super::error::{EtcdError, status};
 use super::{
@@ -30,8 +30,14 @@ impl Maintenance for Services {
         caller.require(|rights| if is_read { Ok(()) } else { rights.check_root() }).await?;
         let members = match (action, alarm) {
             (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {
-                let members = caller.read(|_| async { Ok(self.list_alarms().await?) }).await;
-                none_if_diverged(&self.node.status(), members)?
+                let node = self.node.status();
+                // A member without room may take no entries, so its linearizable reads time out.
+                let list = async || {
+                    if node.disk_full { alarms(&self.node).await } else { self.list_alarms().await }
+                };
+                let members = caller.read(|_| async { Ok(list().await?) }).await;
+                let node = self.node.status();
+                with_full_disk(none_if_diverged(&node, members)?, &node)
             }
             (_, AlarmType::Nospace) => {
                 let change = caller.write(|rights| async move {
@@ -65,6 +71,7 @@ impl Maintenance for Services {
         let members = self.node.members().list_local().await.map_err(status)?;
         let node = self.node.status();
         let alarms = none_if_diverged(&node, alarms(&self.node).await).map_err(status)?;
+        let alarms = with_full_disk(alarms, &node);
         let corrupt =
             node.divergence_alarm.then(|| format!("memberID:{} alarm:CORRUPT ", node.id.get()));
         let leader = visible_leader(&node);

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::error::EtcdError;
-use super::{leader, sending};
+use super::{arrival, leader, sending};
 
 /// The services with their type of call and their methods. Only these become labels of metrics.
 const METHODS: &[(&str, &str, &[&str])] = &[
@@ -62,7 +63,7 @@ pub(super) fn wrap(
             methods.insert(format!("/{service}/{name}"), Arc::new(metrics));
         }
     }
-    let state = Arc::new(MiddlewareState { node, methods });
+    let state = Arc::new(MiddlewareState { node, methods, arriving_bytes: Arc::default() });
     // `with_state` builds the layers once, and not for every request.
     let layer = axum::middleware::from_fn_with_state(state, handle);
     services.route_layer(layer).fallback(unknown_path).with_state(())
@@ -72,6 +73,7 @@ struct MiddlewareState {
     node: Arc<Node>,
     /// The metrics by path. Only the counter of an error code is registered on its first use.
     methods: HashMap<String, Arc<MethodMetrics>>,
+    arriving_bytes: Arc<AtomicUsize>,
 }
 
 async fn handle(
@@ -91,6 +93,9 @@ async fn handle(
         Status::from(EtcdError::NoLeader).into_http()
     } else {
         let bytes = metrics.received_bytes.clone();
+        // Only the requests of this service can be large and numerous.
+        let is_kv = request.uri().path().starts_with("/etcdserverpb.KV/");
+        let request = if is_kv { arrival::limit(request, &state.arriving_bytes) } else { request };
         next.run(request.map(|body| Body::new(CountedBody { body, bytes, call: None }))).await
     };
     sending::replace_body(&mut response);

@@ -5,6 +5,7 @@
 //! [attributes](quorate::Store::attributes).
 
 mod alarm;
+mod arrival;
 mod auth;
 mod budget;
 mod cluster;

@@ -14,7 +14,8 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use quorate_etcd::grpc::{CertificateUser, ClientConnection};
 use quorate_tcp::internals::{
-    LogRateLimit, PeerCertificate, Socket, SocketListener, TlsContext, wait_for_distrust,
+    ClientAdmission, LogRateLimit, PeerCertificate, Socket, SocketListener, TlsContext,
+    wait_for_distrust,
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy, sink};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -61,6 +62,20 @@ pub(crate) async fn accept(listener: &SocketListener) -> (Socket, SocketAddr) {
     }
 }
 
+/// The connections that several ports may have together.
+pub(super) struct ConnectionSlots {
+    free: Arc<Semaphore>,
+    /// Keeps the clients with one common name from taking all of them.
+    names: ClientAdmission,
+}
+
+impl ConnectionSlots {
+    pub(super) fn new(count: usize) -> Self {
+        let names = ClientAdmission::with_connections(count);
+        Self { free: Arc::new(Semaphore::new(count)), names }
+    }
+}
+
 /// What the connections of one port share.
 pub(super) struct HttpListener {
     http: Builder<TokioExecutor>,
@@ -95,14 +110,14 @@ impl HttpListener {
     pub(super) async fn run(
         self,
         listener: SocketListener,
-        slots: Arc<Semaphore>,
+        slots: Arc<ConnectionSlots>,
         mut stop: watch::Receiver<()>,
     ) {
         let shared = Arc::new(self);
         loop {
             let connection_stop = stop.clone();
             // The slot comes second, so that an idle port holds none.
-            let next = async { (accept(&listener).await, shared.take_slot(&slots).await) };
+            let next = async { (accept(&listener).await, shared.take_slot(&slots.free).await) };
             let ((socket, remote), slot) = tokio::select! {
                 accepted = next => accepted,
                 _ = stop.changed() => return,
@@ -111,7 +126,10 @@ impl HttpListener {
             let (this, release) = (Arc::clone(&shared), move |()| drop(slot));
             match shared.tls.clone() {
                 Some(tls) => {
-                    tokio::spawn(this.serve_tls(tls, socket, remote, connection_stop).map(release))
+                    let slots = Arc::clone(&slots);
+                    tokio::spawn(
+                        this.serve_tls(tls, slots, socket, remote, connection_stop).map(release),
+                    )
                 }
                 None => {
                     tokio::spawn(this.serve_plain(socket, remote, connection_stop).map(release))
@@ -141,6 +159,7 @@ impl HttpListener {
     async fn serve_tls(
         self: Arc<Self>,
         tls: TlsContext,
+        slots: Arc<ConnectionSlots>,
         socket: Socket,
         remote: SocketAddr,
         stop: watch::Receiver<()>,
@@ -151,12 +170,15 @@ impl HttpListener {
         });
         let (error, rejected) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok((stream, certificate))) => {
-                let trusted = certificate.as_ref().filter(|_| self.has_certificate_users);
-                let name = trusted.and_then(PeerCertificate::common_name);
-                let user = name.filter(|it| !it.is_empty()).map(|it| CertificateUser(it.into()));
-                tokio::select! {
-                    () = self.serve(stream, remote, user, stop) => return,
-                    error = wait_for_distrust(certificate) => (error, None),
+                let name = certificate.as_ref().and_then(PeerCertificate::common_name);
+                let name: Option<Arc<str>> = name.filter(|it| !it.is_empty()).map(Into::into);
+                let user = name.clone().filter(|_| self.has_certificate_users).map(CertificateUser);
+                match name.as_deref().map(|name| slots.names.admit(name)).transpose() {
+                    Ok(_admitted) => tokio::select! {
+                        () = self.serve(stream, remote, user, stop) => return,
+                        error = wait_for_distrust(certificate) => (error, None),
+                    },
+                    Err(reason) => (std::io::Error::other(reason), None),
                 }
             }
             Ok(Err((error, socket))) => (error, Some(socket)),

@@ -19,11 +19,11 @@ use std::time::Duration;
 use anyhow::Result;
 use quorate::{Node, NodeId};
 use quorate_etcd::grpc;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{interval, timeout};
 
 use self::availability::Availability;
-use self::listener::HttpListener;
+use self::listener::{ConnectionSlots, HttpListener};
 use self::moves::complete_moves;
 use self::routes::{MemberRoutes, PortPurpose};
 use self::sockets::SocketBinder;
@@ -82,7 +82,7 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     let routes = MemberRoutes::new(&node, &settings, recorder, &availability);
     let [client_slots, metrics_slots] =
         [process::max_client_connections(), MAX_METRICS_CONNECTIONS]
-            .map(|slots| Arc::new(Semaphore::new(slots)));
+            .map(|slots| Arc::new(ConnectionSlots::new(slots)));
     for (purpose, url, socket) in listeners {
         let is_for_clients = purpose != PortPurpose::Metrics;
         let slots = Arc::clone(if is_for_clients { &client_slots } else { &metrics_slots });

@@ -81,6 +81,34 @@ async fn the_alarm_rejects_new_data_until_it_is_disarmed() {
     assert_fails(kv.put(put("b", "")).await, Code::ResourceExhausted, NO_SPACE);
 }
 
+/// DUR-23
+#[tokio::test]
+async fn the_alarm_of_a_full_disk_ends_by_itself_after_a_compaction() {
+    let member = TestMember::single_with(|config| {
+        let disk = quorate::internals::disk::MemoryDisk::new();
+        disk.set_capacity(Some(3 << 20));
+        config.vfs(std::sync::Arc::new(disk)).segment_bytes(64 << 10).retain_all(true)
+    })
+    .await;
+    let (id, mut kv, value) = (member.node.id().get(), member.kv(), "v".repeat(20_000));
+    let mut polls = tokio::time::interval(Duration::from_millis(20));
+    let scenario = async {
+        let mut revision = 0;
+        while alarm(&member, AlarmAction::Get, 0).await != [id] {
+            match kv.put(put("key", &value)).await {
+                Ok(response) => revision = response.into_inner().header.unwrap().revision,
+                Err(error) => assert_eq!(error.message(), NO_SPACE),
+            }
+        }
+        member.compact(revision).await.unwrap();
+        while !alarm(&member, AlarmAction::Get, 0).await.is_empty() {
+            polls.tick().await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, scenario).await.unwrap();
+    member.put("key", &value).await;
+}
+
 /// MNT-1, HSH-1, HSH-2.
 #[tokio::test]
 async fn status_and_hashes_describe_the_member() {

@@ -1,5 +1,6 @@
 //! The methods of [`Cluster`] that start clients and inject their faults.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,6 +78,13 @@ impl Cluster {
     /// Lets nothing arrive on the current connection of a client for `duration`.
     pub fn hold_connection(&self, client: &str, duration: Duration) -> Result<()> {
         self.for_each_client(client, |world, position| world.hold_connections(position, duration))
+    }
+
+    /// Limits the connections of a client in each direction, until [`heal`](Self::heal).
+    pub fn limit_client_bandwidth(&self, client: &str, bytes_per_second: NonZeroU32) -> Result<()> {
+        self.for_each_client(client, |world, at| {
+            world.network.limit_bandwidth(at, bytes_per_second);
+        })
     }
 
     fn for_each_client(&self, name: &str, inject: impl Fn(&mut World, usize)) -> Result<()> {

@@ -1,5 +1,6 @@
 //! The methods of [`Cluster`] that inject and end faults.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use super::Cluster;
@@ -43,7 +44,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Restores all links between the members.
+    /// Limits the bulk lane of a member's links in each direction, until [`heal`](Self::heal).
+    pub fn limit_bandwidth(&self, member: &str, bytes_per_second: NonZeroU32) -> Result<()> {
+        let position = self.position(member)?;
+        self.shared.world.lock().network.limit_bandwidth(position, bytes_per_second);
+        Ok(())
+    }
+
+    /// Restores all links between the members, and removes all limits of bandwidth.
     pub fn heal(&self) {
         self.shared.world.lock().heal();
     }

@@ -257,7 +257,8 @@ fn an_item_causes_one_take_however_many_clients_wait() {
     for items in 1..=3 {
         let before = scenario.applied_entries();
         scenario.wait(scenario.store("b").queue("jobs").enqueue("job")).unwrap();
-        scenario.run(SECOND);
+        // Later, the clients would spread over the members.
+        scenario.run(SECOND / 4);
         assert_eq!(scenario.applied_entries() - before, 2);
         assert_eq!(waiting.iter().filter(|slot| slot.lock().is_some()).count(), items);
     }

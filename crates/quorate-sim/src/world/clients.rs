@@ -16,12 +16,15 @@ use crate::coverage::RarePath;
 use crate::faults::Fault;
 use crate::local_clock::LocalClock;
 use crate::trace::TraceEvent;
-use quorate::client::ClientServer;
+use quorate::client::{ClientServer, Link};
 use quorate::internals::{Backend, ClientHost, client_server, nanos};
 use quorate::{Access, NodeId};
 
 /// The sizes of the buffers of a connection, in bytes.
 const CAPACITIES: [usize; 3] = [2 << 10, 64 << 10, 1 << 20];
+
+/// The most bytes that arrive at once, as in a record of TLS.
+const MAX_PIECE_BYTES: usize = 16 << 10;
 
 /// The chance, in parts per million, that the bytes of a write arrive in several pieces.
 const SPLIT_RATE: u32 = 100_000;
@@ -44,7 +47,6 @@ impl World {
             clock,
             is_running: true,
             paused_until: 0,
-            turn: self.rng.position(MAX_MACHINES),
         });
         self.set_rate(position);
         position
@@ -140,14 +142,12 @@ impl World {
 
     // ---- connections
 
-    /// Connects a client to the next machine. Returns the number of the connection and the server
-    /// at its other end, or `None` if no member runs there.
-    pub(crate) fn dial(&mut self, position: usize) -> Option<(u64, ClientServer)> {
+    /// Connects a client to the machine of a link. Returns the number of the connection and the
+    /// server at its other end, or `None` if no member runs there.
+    pub(crate) fn dial(&mut self, position: usize, link: &Link) -> Option<(u64, ClientServer)> {
         let in_use = (0..self.nodes.len()).filter(|at| !self.nodes[*at].is_retired());
         let in_use: Vec<usize> = in_use.collect();
-        let client = self.client_mut(position)?;
-        client.turn += 1;
-        let member = in_use[client.turn.checked_rem(in_use.len())?];
+        let member = in_use[link.position().checked_rem(in_use.len())?];
         let server = self.client_server(member)?;
         let sockets = [position, member].map(|owner| SimSocket { owner, ..SimSocket::default() });
         let capacity = *self.rng.pick(&CAPACITIES)?;
@@ -168,7 +168,8 @@ impl World {
 
     /// Returns the position of the member to which a client is connected.
     pub(crate) fn member_of(&self, position: usize) -> Option<usize> {
-        let socket = self.sockets_of(position).pop()?;
+        // A later socket is that of a probe.
+        let socket = *self.sockets_of(position).first()?;
         Some(self.connections[&socket.connection].sockets[MEMBER_END].owner)
     }
 
@@ -191,7 +192,7 @@ impl World {
     }
 
     /// Adds frames that a link has produced to the event log.
-    pub(crate) fn trace_frames(&mut self, id: SocketId, frames: Bytes) {
+    pub(crate) fn trace_frames(&mut self, id: SocketId, frames: Vec<Bytes>) {
         let [client, member] = self.connection(id).sockets.each_ref().map(|it| it.owner);
         let (client, is_from_client) = (self.name(client), id.end == CLIENT_END);
         self.add(TraceEvent::Streamed { client, member, is_from_client, frames });
@@ -202,7 +203,9 @@ impl World {
         let connection = self.connection(id);
         let capacity = connection.capacity;
         let [own, other] = connection.ends(id.end);
-        let len = bytes.len().min(capacity - other.inbox_bytes);
+        let (len, room) = (bytes.len().min(MAX_PIECE_BYTES), capacity - other.inbox_bytes);
+        // As in TCP, a writer waits for more room, or the pieces would become ever smaller.
+        let len = if room < len.min(capacity / 2) { 0 } else { len.min(room) };
         own.is_blocked = len == 0;
         if len == 0 {
             self.coverage.hit(RarePath::ConnectionFull);
@@ -214,7 +217,9 @@ impl World {
     }
 
     fn send_piece(&mut self, id: SocketId, piece: Bytes) {
-        let at = self.now.saturating_add(nanos(self.network.draw_stream_delay()));
+        let [from, to] = self.connection(id).ends(id.end).map(|socket| socket.owner);
+        let leaves_at = self.network.departure((from, to), piece.len(), self.now);
+        let at = leaves_at.saturating_add(nanos(self.network.draw_stream_delay()));
         if self.faults_enabled {
             self.delayed_until = self.delayed_until.max(at);
         }

@@ -257,8 +257,8 @@ impl World {
         let has_unapplied = replica.has_unapplied() && !replica.inspector().is_entry_waiting();
         let has_more_garbage = running.driver.collect_garbage(GC_STEP_RECORDS);
         let wake_at = clock.simulation_time_at(running.driver.wake_at());
-        for (address, envelope) in sends {
-            self.send(position, &address, envelope);
+        for (address, lane, envelope) in sends {
+            self.send(position, &address, lane, envelope);
         }
         for (address, message) in searches {
             self.send_to(position, &address, &message);
@@ -406,6 +406,11 @@ impl World {
         let Some(node) = self.nodes.get_mut(position) else { return };
         let Some(running) = node.running_mut() else { return };
         running.space_check_at = space_check_at;
+        running
+            .log
+            .take_space_report()
+            .into_iter()
+            .for_each(|it| running.api.mailbox.push_report(it));
         if std::mem::replace(&mut running.is_disk_full, full) != full {
             running.api.mailbox.push_report(Input::DiskFull(full));
             self.coverage.set_disk_full(position, full);

@@ -13,14 +13,14 @@ use super::{SimEvent, World};
 use crate::network::{Delivery, HeldEnvelope, named_cluster, named_ends};
 use crate::node::{SEED_NAME, SimNode};
 use crate::trace::TraceEvent;
-use quorate::NodeId;
 use quorate::internals::{
     Contact, Envelope, MemberInput, SearchInput, SearchMessage, decode_if_rare, is_about_members,
     nanos,
 };
+use quorate::{Lane, NodeId};
 
 impl World {
-    pub(crate) fn send(&mut self, from: usize, address: &str, envelope: Bytes) {
+    pub(crate) fn send(&mut self, from: usize, address: &str, lane: Lane, envelope: Bytes) {
         self.notify_sent(from, &envelope);
         if address == STRANGER_NAME {
             return self.check_disclosure(from, envelope);
@@ -50,8 +50,15 @@ impl World {
             }
             delivery => delivery,
         };
-        let arrives =
-            self.transmit(delivery, || SimEvent::Arrive { from, to, envelope: envelope.clone() });
+        let leaves_at = match lane {
+            Lane::Urgent => self.now,
+            Lane::Bulk => self.network.departure((from, to), size, self.now),
+        };
+        let arrives = self.transmit(leaves_at, delivery, || SimEvent::Arrive {
+            from,
+            to,
+            envelope: envelope.clone(),
+        });
         self.add(TraceEvent::Sent { from, to, envelope, arrives });
     }
 
@@ -77,7 +84,7 @@ impl World {
                 Delivery::Held if !self.holds_hellos => Delivery::Once(Duration::ZERO),
                 delivery => delivery,
             };
-            let arrives = self.transmit(delivery, || {
+            let arrives = self.transmit(self.now, delivery, || {
                 let (sender, message) = (sender.clone(), message.clone());
                 SimEvent::ArriveSearch { from, to, sender, message }
             });
@@ -100,8 +107,13 @@ impl World {
     }
 
     /// Schedules the arrival of each copy of a message. Returns the first copy's arrival time.
-    fn transmit(&mut self, delivery: Delivery, arrival: impl Fn() -> SimEvent) -> Option<u64> {
-        let times = delivery.delays().map(|delay| Some(self.now.saturating_add(nanos(delay?))));
+    fn transmit(
+        &mut self,
+        leaves_at: u64,
+        delivery: Delivery,
+        arrival: impl Fn() -> SimEvent,
+    ) -> Option<u64> {
+        let times = delivery.delays().map(|delay| Some(leaves_at.saturating_add(nanos(delay?))));
         for at in times.into_iter().flatten() {
             if self.faults_enabled {
                 self.delayed_until = self.delayed_until.max(at);

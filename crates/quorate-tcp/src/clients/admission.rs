@@ -7,8 +7,8 @@ use tokio::sync::watch;
 
 /// The default limit of the connections: a cluster has at most this number of clients that write.
 const MAX_CONNECTIONS: usize = 4_096;
-/// A name gets a connection only while it has at most this many for each one that would stay
-/// free. So it leaves an eighth of the room to the next name (Choudhury and Hahne, "Dynamic queue
+/// A name gets a connection only while it has at most this number of connections for each free
+/// slot. So it leaves an eighth of the room to the next name (Choudhury and Hahne, "Dynamic queue
 /// length thresholds for shared-memory packet switches").
 const CONNECTIONS_PER_FREE: usize = 7;
 /// The maximum number of connections whose client is not accepted yet.
@@ -16,7 +16,7 @@ const MAX_HANDSHAKES: usize = 2_048;
 
 /// The connections whose client has a name.
 #[derive(Debug)]
-pub(super) struct ClientAdmission {
+pub struct ClientAdmission {
     /// The number of files that the process may open.
     open_files: usize,
     table: Mutex<AdmissionTable>,
@@ -40,12 +40,23 @@ impl ClientAdmission {
         Self { open_files, table }
     }
 
+    /// Creates the table of a port whose connections take `count` of the open files.
+    pub fn with_connections(count: usize) -> Self {
+        let admission = Self::new(count.saturating_mul(2));
+        admission.set_max_connections(usize::MAX);
+        admission
+    }
+
     pub(super) fn set_max_connections(&self, max_connections: usize) {
         self.table.lock().max_connections = max_connections;
     }
 
-    /// Counts a connection until the result is dropped. Fails with the reason if there is no room.
-    pub(super) fn admit<'a>(&'a self, name: &'a str) -> Result<AdmittedClient<'a>, String> {
+    /// Counts a connection until the result is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Fails with the reason if there is no room.
+    pub fn admit<'a>(&'a self, name: &'a str) -> Result<AdmittedClient<'a>, String> {
         let mut table = self.table.lock();
         // With the handshakes, this leaves a quarter for the log, the members and the application.
         let limit = table.max_connections.min(self.open_files / 2);
@@ -85,7 +96,7 @@ impl ClientAdmission {
 
 /// A connection that counts towards the limits.
 #[derive(Debug)]
-pub(super) struct AdmittedClient<'a> {
+pub struct AdmittedClient<'a> {
     admission: &'a ClientAdmission,
     name: &'a str,
     closing: watch::Receiver<()>,

@@ -4,7 +4,6 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -146,10 +145,9 @@ impl TcpConnector {
             return Err(Error::new(ErrorKind::Config, text));
         }
         let monitor = tls.clone().map(|tls| async { match tls.0.monitor().await {} });
-        let first = getrandom::u32().unwrap_or_default() as usize;
         Ok(Self {
             _certificates: monitor.map(|monitor| ScopedTask::spawn(&runtime.handle, monitor)),
-            dialer: Arc::new(ClientDialer { resolvers, tls, next: first.into(), runtime }),
+            dialer: Arc::new(ClientDialer { resolvers, tls, runtime }),
         })
     }
 }
@@ -190,18 +188,16 @@ struct ClientDialer {
     /// One for each seed.
     resolvers: Vec<Arc<HostResolver>>,
     tls: Option<Tls>,
-    /// Counts the attempts from a random number, and selects the address of each.
-    next: AtomicUsize,
     runtime: ChosenRuntime,
 }
 
 type MemberConnection = (SocketAddr, Box<dyn Connection>, Option<PeerCertificate>);
 
 impl ClientDialer {
-    /// Connects to the next member, and runs the link until it ends.
+    /// Connects to a member, and runs the link until it ends.
     async fn run(self: Arc<Self>, mut link: Link) {
         let dialed = tokio::select! {
-            dialed = Box::pin(self.dial()) => dialed,
+            dialed = Box::pin(self.dial(link.position())) => dialed,
             () = poll_fn(|context| link.poll_closed(context)) => return,
         };
         let (address, mut connection, certificate) = match dialed {
@@ -215,8 +211,8 @@ impl ClientDialer {
         run_link(link, &mut *connection, wait_for_distrust(certificate), describe).await;
     }
 
-    async fn dial(&self) -> io::Result<MemberConnection> {
-        let (address, host) = self.choose_address().await?;
+    async fn dial(&self, position: usize) -> io::Result<MemberConnection> {
+        let (address, host) = self.choose_address(position).await?;
         let socket = connect_socket(address).await?;
         let Some(Tls(tls)) = &self.tls else { return Ok((address, Box::new(socket), None)) };
         let (target, handshake) = (SocketTarget::Tcp(address), tls.connect_to_any(host, socket));
@@ -224,8 +220,8 @@ impl ClientDialer {
         Ok((address, Box::new(stream), certificate))
     }
 
-    /// Resolves the seeds, and returns the next address and the host of its seed.
-    async fn choose_address(&self) -> io::Result<(SocketAddr, &str)> {
+    /// Resolves the seeds, and returns the address at a position and the host of its seed.
+    async fn choose_address(&self, position: usize) -> io::Result<(SocketAddr, &str)> {
         if self.resolvers.iter().all(|resolver| resolver.known_addresses().is_empty()) {
             join_all(self.resolvers.iter().map(|resolver| resolver.resolve())).await;
         } else {
@@ -242,8 +238,7 @@ impl ClientDialer {
         // A name server changes the order of its answers.
         all.sort_unstable();
         all.dedup_by_key(|(address, _)| *address);
-        let position = self.next.fetch_add(1, Ordering::Relaxed).checked_rem(all.len());
-        position.map(|position| all[position]).ok_or_else(|| {
+        position.checked_rem(all.len()).map(|position| all[position]).ok_or_else(|| {
             let reasons: Vec<_> = self.resolvers.iter().map(|it| it.describe_failure()).collect();
             io::Error::other(reasons.join("; "))
         })
@@ -270,17 +265,17 @@ mod tests {
             Arc::new(HostResolver::with_lookup("unknown:1", Arc::new(|_| Ok(Vec::new())))),
         ];
         let runtime = ChosenRuntime::shared().unwrap();
-        let dialer = ClientDialer { resolvers, tls: None, next: 0.into(), runtime };
+        let dialer = ClientDialer { resolvers, tls: None, runtime };
         for address in [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 1))) {
             answer.send(vec![address]).unwrap();
             let learn = async {
-                while dialer.choose_address().await.ok() != Some((address, "slow")) {
+                while dialer.choose_address(0).await.ok() != Some((address, "slow")) {
                     yield_now().await;
                 }
             };
             timeout(Duration::from_secs(30), learn).await.unwrap();
             // The name server is silent now.
-            assert_eq!(dialer.choose_address().now_or_never().unwrap().unwrap().0, address);
+            assert_eq!(dialer.choose_address(0).now_or_never().unwrap().unwrap().0, address);
         }
     }
 }

@@ -18,6 +18,7 @@ mod listener;
 mod port;
 mod pump;
 
+pub use self::admission::ClientAdmission;
 pub use self::connect::{Connect, connect, connect_without_tls};
 pub use self::listener::{ClientListener, serve_clients, serve_clients_without_tls};
 #[cfg(feature = "metrics")]

@@ -277,7 +277,6 @@ fn a_client_that_never_reads_delays_no_other_and_is_closed() {
     });
     let store = member.runtime.block_on(connecting).unwrap().unwrap();
 
-    // The responses are larger than the buffers of the operating system.
     let mut reads: Vec<_> = (0..100).map(|_| store.get("large")).collect();
     // The first poll of a call may only yield.
     for _ in 0..2 {
@@ -291,7 +290,7 @@ fn a_client_that_never_reads_delays_no_other_and_is_closed() {
     wait_until(|| listener.connections() == 0);
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let received = std::io::copy(&mut socket, &mut std::io::sink());
-    assert!((1 << 16..50 << 20).contains(received.as_ref().unwrap()), "{received:?}");
+    assert!((1 << 15..1 << 20).contains(received.as_ref().unwrap()), "{received:?}");
 }
 
 #[test]

@@ -13,15 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::calls::{FuzzedCall, start_call};
-use super::{
-    MAX_STEPS, ServingMember, check_and_frame, encode_frame, noop_context, poll_link, split_frames,
-};
+use super::{MAX_STEPS, ServingMember, check_and_frame, noop_context, poll_link};
 use crate::damage::damage;
 use crate::input::CaseReader;
 use quorate::client::Link;
 use quorate::internals::{
-    Client, ClientFrame, ClientHost, Instant, Limits, MemberFrame, MemberMessage, Response,
-    Scheduler,
+    ACKNOWLEDGE_ALL, Client, ClientFrame, ClientHost, Instant, Limits, LinkStream, MemberFrame,
+    MemberMessage, Response, Scheduler,
 };
 use quorate::{Access, Revision, Store};
 
@@ -53,6 +51,7 @@ fn run(data: &[u8]) -> (usize, usize) {
         client,
         store,
         links: None,
+        streams: Default::default(),
         calls: vec![Box::pin(async { connect.await.map(drop) })],
         in_flight: VecDeque::new(),
         delivered: Vec::new(),
@@ -77,6 +76,8 @@ struct DeceivedClient {
     store: Store,
     /// The client's end of the link, and the member's.
     links: Option<(Link, Link)>,
+    /// Divide the outputs of both ends into frames.
+    streams: [LinkStream; 2],
     client: Arc<Client>,
     host: Arc<ManualHost>,
     deferred: mpsc::Receiver<Box<dyn FnOnce() + Send>>,
@@ -157,6 +158,7 @@ impl DeceivedClient {
         if let Some(link) = self.client.tick().link {
             self.links = Some((link, self.member.server.accept("client", Access::all())));
             self.in_flight.clear();
+            self.streams = Default::default();
         }
         self.carry();
         match self.store.header() {
@@ -171,16 +173,18 @@ impl DeceivedClient {
     fn carry(&mut self) {
         let Some((of_client, of_member)) = &mut self.links else { return };
         if let Poll::Ready(Some(output)) = poll_link(of_client) {
-            for frame in split_frames(output.clone()) {
+            for frame in self.streams[0].receive_frames(&output) {
                 ClientFrame::decode(frame).unwrap();
             }
             of_member.receive(&output);
+            of_client.receive(&ACKNOWLEDGE_ALL);
         }
         for _ in 0..2 {
             if self.in_flight.len() < MAX_IN_FLIGHT
                 && let Poll::Ready(Some(output)) = poll_link(of_member)
             {
-                self.in_flight.extend(split_frames(output));
+                self.in_flight.extend(self.streams[1].receive_frames(&output));
+                of_member.receive(&ACKNOWLEDGE_ALL);
             } else {
                 self.member.work();
             }
@@ -220,7 +224,7 @@ fn change(frame: Bytes, earlier: Option<Bytes>, input: &mut CaseReader<'_>) -> B
         ) => *response = earlier.and_then(response_in).unwrap_or(Response::Done),
         (_, MemberMessage::Refused(_)) => {}
     }
-    encode_frame(|out| changed.write_to(out))
+    changed.encode()
 }
 
 fn change_limit(limits: &mut Limits, which: u8, number: u64) {

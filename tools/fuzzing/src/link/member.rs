@@ -12,8 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{
-    MAX_REQUEST_BYTES, MAX_STEPS, ServingMember, check_and_frame, encode_frame, noop_context,
-    poll_link, split_frames,
+    MAX_REQUEST_BYTES, MAX_STEPS, ServingMember, check_and_frame, noop_context, poll_link,
 };
 use crate::command::{command, restriction};
 use crate::damage::damage;
@@ -21,9 +20,9 @@ use crate::input::CaseReader;
 use crate::store::{RevisionWindow, StepDecoder};
 use quorate::client::Link;
 use quorate::internals::{
-    COMMAND_HEADER_BYTES, ChunkQuery, ClientFrame, CommandResponse, EventFilter, Freshness,
-    KeyIdentity, LeaseFilter, Lookup, MemberFrame, MemberMessage, OpCommand, RelayedWrite,
-    Response, TxnCommand,
+    ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChunkQuery, ClientFrame, CommandResponse, EventFilter,
+    Freshness, KeyIdentity, LeaseFilter, LinkStream, Lookup, MAX_WINDOW_BYTES, MemberFrame,
+    MemberMessage, OpCommand, RelayedWrite, Response, TxnCommand,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
 
@@ -31,8 +30,8 @@ use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision
 const SECRET_KEY: &str = "b";
 const SECRET_VALUE: &[u8] = b"the secret value";
 
-/// What a link may buffer: what it reads ahead, or its largest frame, and one more piece.
-const MAX_INPUT_BYTES: usize = (64 << 10) + MAX_REQUEST_BYTES + 2 * FLOOD_BYTES;
+/// What a link may buffer: what it reads ahead, its largest frame, and one more piece.
+const MAX_INPUT_BYTES: usize = MAX_WINDOW_BYTES + (64 << 10) + MAX_REQUEST_BYTES + 2 * FLOOD_BYTES;
 /// The size of the pieces of a flood.
 const FLOOD_BYTES: usize = 8 << 10;
 /// The number of floods in a case. Each adds thousands of requests.
@@ -61,6 +60,7 @@ fn run(data: &[u8]) -> ForgedClient {
     let is_restricted = input.flag();
     let mut client = ForgedClient {
         link: accept(&member, is_restricted),
+        stream: LinkStream::default(),
         member,
         is_restricted,
         origin: Index::default(),
@@ -91,6 +91,8 @@ fn accept(member: &ServingMember, is_restricted: bool) -> Link {
 struct ForgedClient {
     member: ServingMember,
     link: Link,
+    /// Divides the output of the link into frames.
+    stream: LinkStream,
     is_restricted: bool,
     /// The origin that the member has opened last, and the last sequence.
     origin: Index,
@@ -108,14 +110,17 @@ impl ForgedClient {
     fn step(&mut self, input: &mut CaseReader<'_>) {
         let step = input.byte();
         match step % 16 {
-            0 => self.link = accept(&self.member, self.is_restricted),
+            0 => {
+                self.link = accept(&self.member, self.is_restricted);
+                self.stream = LinkStream::default();
+            }
             1 => (0..=input.below(8)).for_each(|_| self.member.tick()),
             2 => self.send(input.bytes()),
             3 => self.send(&check_and_frame(&Bytes::copy_from_slice(input.bytes()))),
             4 => self.flood(),
             kind => {
                 let frame = self.forge(kind, input);
-                let mut frame = encode_frame(|out| frame.write_to(out)).to_vec();
+                let mut frame = frame.encode().to_vec();
                 if step & DAMAGED != 0 {
                     damage(input, &mut frame);
                 }
@@ -156,7 +161,8 @@ impl ForgedClient {
         for _ in 0..MAX_ROUNDS {
             match poll_link(&mut self.link) {
                 Poll::Ready(Some(output)) => {
-                    split_frames(output).iter().for_each(|it| self.check(it));
+                    self.stream.receive_frames(&output).iter().for_each(|it| self.check(it));
+                    self.send(&ACKNOWLEDGE_ALL);
                 }
                 Poll::Ready(None) => return,
                 Poll::Pending => self.member.work(),
@@ -176,6 +182,14 @@ impl ForgedClient {
             return;
         }
         assert!(!(self.is_restricted && has_secret), "{message:?}");
+        // The response to a renewal can overtake.
+        if let MemberMessage::Written {
+            response: Response::Applied(CommandResponse::Renewed(_)),
+            ..
+        } = message
+        {
+            return;
+        }
         assert!(revision >= self.revision, "{message:?}");
         (self.revision, self.responses) = (revision, self.responses + 1);
         if let MemberMessage::Origin(Response::Applied(CommandResponse::OriginOpened(id))) = message

@@ -11,20 +11,17 @@ mod member;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 pub use self::client::client_link;
 pub use self::member::member_link;
 use quorate::client::{ClientServer, Link};
-use quorate::internals::{ClientFrame, MemberFrame, StoreInternals, client_server};
-use quorate::{Config, Store};
+use quorate::internals::{ClientFrame, MemberFrame, StoreInternals, client_server, whole_frame};
+use quorate::{Config, Lane, Store};
 use quorate_sim::{Builder, ControlledCluster, Faults, Seed};
 
 /// The maximum number of steps in a case.
 const MAX_STEPS: usize = 150;
-
-/// The size of the length before each frame.
-const LENGTH_BYTES: usize = 4;
 
 const MAX_REQUEST_BYTES: usize = 48 << 10;
 
@@ -93,28 +90,11 @@ fn poll_link(link: &mut Link) -> Poll<Option<Bytes>> {
     output
 }
 
-/// Divides the output of a link into frames, without their lengths. It has only whole frames.
-fn split_frames(mut output: Bytes) -> Vec<Bytes> {
-    let mut frames = Vec::new();
-    while !output.is_empty() {
-        let len = u32::from_le_bytes(output.split_to(LENGTH_BYTES)[..].try_into().unwrap());
-        frames.push(output.split_to(usize::try_from(len).unwrap()));
-    }
-    frames
-}
-
-/// Returns the frame that `write` produces, without its length.
-fn encode_frame(write: impl FnOnce(&mut BytesMut)) -> Bytes {
-    let mut out = BytesMut::new();
-    write(&mut out);
-    out.freeze().slice(LENGTH_BYTES..)
-}
-
 /// Runs both decoders on a frame, and returns the frame after its length.
 fn check_and_frame(frame: &Bytes) -> Vec<u8> {
     let again = [
-        ClientFrame::decode(frame.clone()).map(|it| encode_frame(|out| it.write_to(out))),
-        MemberFrame::decode(frame.clone()).map(|it| encode_frame(|out| it.write_to(out))),
+        ClientFrame::decode(frame.clone()).map(|it| it.encode()),
+        MemberFrame::decode(frame.clone()).map(|it| it.encode()),
     ];
     for again in again {
         match again {
@@ -122,5 +102,5 @@ fn check_and_frame(frame: &Bytes) -> Vec<u8> {
             Err(malformed) => assert!(!malformed.what.is_empty()),
         }
     }
-    [&u32::try_from(frame.len()).unwrap().to_le_bytes(), &frame[..]].concat()
+    whole_frame(Lane::Bulk, frame).into()
 }

@@ -9,6 +9,7 @@
 //!   the memory of that member, and the time until all clients work again after it is killed.
 
 pub(crate) mod generator;
+mod noisy;
 mod servers;
 mod store_client;
 
@@ -19,6 +20,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
+pub(crate) use self::noisy::{OFFENDER_WORKLOAD, run_offenders};
 use self::servers::ServerCluster;
 pub(crate) use self::servers::{MEMBER_WORKLOAD, run_member};
 use crate::BoxResult;
@@ -39,7 +41,10 @@ struct ClientBench<'a> {
 
 /// Runs a workload against quorate, and then against etcd.
 pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
-    machine::raise_open_file_limit();
+    machine::set_open_file_limit(None);
+    if workload == "noisy" {
+        return noisy::measure(options);
+    }
     let etcd = options.etcd.as_deref().zip(options.etcd_client.as_deref());
     for etcd in [None].into_iter().chain(etcd.map(Some)) {
         let bench = ClientBench { options, etcd };

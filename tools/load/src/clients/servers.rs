@@ -14,9 +14,11 @@ use quorate_tcp::{TcpTransport, Tls};
 use serde_json::{Value, json};
 
 use super::ChildProcess;
+use super::noisy::{OFFENDER_NAMES, run_bystander};
 use crate::BoxResult;
 use crate::args::LoadOptions;
 use crate::cluster::{cluster_dir, member_config, with_founders};
+use crate::machine::set_open_file_limit;
 use crate::processes::own_command;
 
 /// The workload name that makes this program run as a member that serves clients.
@@ -46,6 +48,9 @@ impl ServerCluster {
         let authorities = [TestAuthority::new(), TestAuthority::new()];
         authorities[0].issue(HOST, 2090);
         authorities[1].issue("load", 2090);
+        for number in 0..OFFENDER_NAMES {
+            authorities[1].issue(&format!("noisy{number}"), 2090);
+        }
         let [peers, client_addresses, mut metrics_addresses] = free_addresses(options.members)?;
         metrics_addresses.retain(|_| etcd.is_some());
         let dir = cluster_dir(options);
@@ -178,7 +183,15 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
     let node = Node::open(config, TcpTransport::bind(address, tls.clone())?).wait()?;
     let mut listeners = Vec::new();
     for line in lines {
-        if serde_json::from_str::<Value>(&line?)? == "serve" {
+        let line: Value = serde_json::from_str(&line?)?;
+        if let Some(seconds) = line["bystander_seconds"].as_f64() {
+            println!("{}", run_bystander(&node.store(), &name, Duration::from_secs_f64(seconds)));
+            continue;
+        }
+        if let Some(limit) = line["open_files"].as_u64() {
+            set_open_file_limit(Some(limit));
+        }
+        if line == "serve" {
             let (tls, access) = (tls.for_clients(&clients)?, |_: &str| Some(Access::all()));
             listeners.push(quorate_tcp::serve_clients(&node, &client_address, tls, access)?);
         }

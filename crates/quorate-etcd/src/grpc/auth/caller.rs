@@ -13,8 +13,8 @@ use tonic::{Request, Status};
 
 use super::authenticator::{Authenticator, LoadedPolicy, MAX_ATTEMPTS};
 use super::policy::{AuthPolicy, UserRights};
-use crate::grpc::Services;
 use crate::grpc::error::EtcdError;
+use crate::grpc::{ClientConnection, Services};
 
 /// The common name of the verified certificate of a client, as an extension of its requests.
 ///
@@ -41,6 +41,7 @@ pub(in crate::grpc) struct RpcCaller {
     auth: Arc<Authenticator>,
     token: Option<HeaderValue>,
     certificate: Option<CertificateUser>,
+    connection: Option<ClientConnection>,
     /// The user of the token. The call continues after the token has expired.
     login: Option<Arc<UserRights>>,
     accepts_old_token: bool,
@@ -55,6 +56,7 @@ impl Services {
             auth: Arc::clone(&self.auth),
             token: token.filter(|token| !token.is_empty()).cloned(),
             certificate: request.extensions().get().cloned(),
+            connection: request.extensions().get().cloned(),
             login: None,
             accepts_old_token: false,
             is_starting: StartingMember::marks(request),
@@ -170,6 +172,13 @@ impl RpcCaller {
         Ok(rights)
     }
 
+    fn with_share(&self, rights: &Arc<UserRights>, is_write: bool) -> Arc<UserRights> {
+        match self.connection.as_ref().filter(|_| is_write) {
+            Some(connection) => Arc::clone(rights).for_connection(connection),
+            None => Arc::clone(rights),
+        }
+    }
+
     async fn run<T, F: Future<Output = Result<T, EtcdError>>>(
         &mut self,
         is_write: bool,
@@ -179,7 +188,7 @@ impl RpcCaller {
         for _ in 0..MAX_ATTEMPTS {
             let refusal = match self.rights().await {
                 Err(error) => error,
-                Ok(rights) => match call(Arc::clone(&rights)).await {
+                Ok(rights) => match call(self.with_share(&rights, is_write)).await {
                     Err(EtcdError::PolicyChanged) => continue,
                     Err(error) if error.is_refusal() => error,
                     result if is_write => return result,

@@ -14,6 +14,7 @@ use crate::database::{
     AUTH_ATTRIBUTE, AuthMode, PASSWORD_ATTRIBUTES, ROLE_ATTRIBUTES, SECRET_ATTRIBUTE,
     USER_ATTRIBUTES,
 };
+use crate::grpc::ClientConnection;
 use crate::grpc::error::EtcdError;
 use crate::proto::authpb::permission::Type as PermissionType;
 use crate::proto::authpb::{Permission, Role, User};
@@ -173,7 +174,18 @@ impl UserRights {
         // Each put reads the alarms, which are attributes. The services reserve the rest for root.
         let enforced = access.clone().map_or_else(Access::all, Access::maintenance);
         let store = store.restricted(enforced.only_while(AUTH_ATTRIBUTE, mode.cloned()));
+        let store = store.with_share(name.to_owned());
         Self { store, name: name.to_owned(), user, access, login_id: Vec::new() }
+    }
+
+    /// Gives a caller without a user a share of the writes for its connection.
+    pub(super) fn for_connection(self: Arc<Self>, connection: &ClientConnection) -> Arc<Self> {
+        if !self.name.is_empty() || self.access.is_some() {
+            return self;
+        }
+        let (store, (name, login_id)) =
+            (self.store.with_share(connection.id()), Default::default());
+        Arc::new(Self { store, name, user: None, access: None, login_id })
     }
 
     pub(in crate::grpc) fn check_root(&self) -> Result<(), EtcdError> {

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::endpoints::Endpoints;
 use super::queue_names;
@@ -13,17 +13,17 @@ use super::waker::with_timeout;
 use crate::check::replay::clients::{GUEST, guest_access};
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
-use crate::network::split_frames;
 use crate::rng::SimRng;
 use quorate::client::Link;
 use quorate::internals::{
-    COMMAND_HEADER_BYTES, ClientFrame, Command, CommandResponse, EventFilter, LeaseFilter, Lookup,
-    MemberFrame, MemberMessage, PutCommand, RelayedWrite, Response, TakeCommand,
+    COMMAND_HEADER_BYTES, ClientFrame, Command, CommandResponse, EventFilter, LeaseFilter,
+    LinkStream, Lookup, MAX_WINDOW_BYTES, MemberFrame, MemberMessage, PutCommand, RelayedWrite,
+    Response, TakeCommand, whole_frame,
 };
-use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
+use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
 /// The number of bytes that a member may accept from a client that has stopped reading.
-const MAX_UNPROCESSED_BYTES: usize = 128 << 10;
+const MAX_UNPROCESSED_BYTES: usize = MAX_WINDOW_BYTES + (1 << 20) + (128 << 10);
 
 /// The longest pause between two links, and the longest use of a link.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
@@ -147,6 +147,7 @@ fn lookup(id: u64, lookup: &Lookup) -> ClientFrame {
 /// The member's end of a link, without a connection.
 struct RawLink {
     link: Link,
+    stream: LinkStream,
     received: VecDeque<Bytes>,
 }
 
@@ -155,7 +156,8 @@ impl RawLink {
     async fn open(cluster: &Cluster, member: &str, name: &str, access: Access) -> Option<Self> {
         let position = cluster.position(member).ok()?;
         let server = cluster.shared.world.lock().client_server(position)?;
-        let mut raw = Self { link: server.accept(name, access), received: VecDeque::new() };
+        let (stream, received) = Default::default();
+        let mut raw = Self { link: server.accept(name, access), stream, received };
         let (cluster, seen) = (ClusterId::default(), Revision::default());
         raw.send(&ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen });
         matches!(raw.receive().await?, MemberMessage::Welcome { .. }).then_some(raw)
@@ -163,16 +165,15 @@ impl RawLink {
 
     /// Sends a frame, and returns its size.
     fn send(&mut self, frame: &ClientFrame) -> usize {
-        let mut bytes = BytesMut::new();
-        frame.write_to(&mut bytes);
+        let bytes = whole_frame(Lane::Bulk, &frame.encode());
         self.link.receive(&bytes);
         bytes.len()
     }
 
     async fn receive(&mut self) -> Option<MemberMessage> {
-        if self.received.is_empty() {
+        while self.received.is_empty() {
             let output = poll_fn(|context| self.link.poll_output(context)).await?;
-            self.received.extend(split_frames(output));
+            self.received.extend(self.stream.receive_frames(&output));
         }
         let frame = MemberFrame::decode(self.received.pop_front()?);
         Some(frame.expect("a member sends valid frames").message)

@@ -18,7 +18,7 @@ impl SingleMember {
     fn try_start_as(&self, client: &'static str, command: &Command) -> Result<Receiver> {
         let request = Request::Write(command.encode());
         let (submission, receiver) = Submission::new(request, Duration::from_secs(60));
-        let submission = Submission { client: Some(client.into()), ..submission };
+        let submission = Submission { share: Some(client.into()), ..submission };
         self.mailbox.push_request(submission, self.now.get()).map(|()| receiver)
     }
 
@@ -85,7 +85,7 @@ fn a_write_that_expires_in_the_queue_is_never_applied() {
     member.run_until_idle();
     let error = flood.into_iter().next_back().unwrap().recv().unwrap().unwrap_err();
     assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
-    assert_eq!(member.driver.replica.machine().mvcc().view().get(b"k").unwrap().version(), 4);
+    assert_eq!(member.driver.replica.machine().mvcc().view().get(b"k").unwrap().version(), 1);
 }
 
 /// SEL-18
@@ -104,9 +104,42 @@ fn a_full_mailbox_has_room_for_renewals() {
 fn an_iteration_copies_a_limited_amount_of_values() {
     let mut member = SingleMember::filled(0, b"").with_room();
     let keep = PutCommand { ignore_value: true, ..PutCommand::new("k".into(), Bytes::new()) };
+    // These writes open the window.
+    (0..5).for_each(|_| drop(member.write(&put(1_000_000))));
+    member.write(&put(0));
     // The value is not known to be large when the other writes are admitted.
     let mut writes = vec![member.start(&put(900_000))];
     writes.extend((0..45).map(|_| member.start(&Command::Put(keep.clone()))));
     member.iterations_until(|| completed(&writes) > 0);
     assert!(completed(&writes) < 25, "{}", completed(&writes));
+}
+
+/// SEL-18
+#[test]
+fn a_renewal_waits_neither_for_an_unfinished_command_nor_for_the_writes_that_it_postpones() {
+    let mut member = SingleMember::filled(20_000, b"").with_room();
+    let large = member.start_as("greedy", &compare_all(100, CompareTarget::Version(1)));
+    member.run_once(|_, _| ());
+    let _postponed = [(); 5].map(|()| member.start_as("other", &put(1_000_000)));
+    member.run_once(|_, _| ());
+    let renewal = member.start_as("other", &renewal());
+    member.iterations_until(|| renewal.has_message());
+    assert!(!large.has_message(), "{:?}", large.recv());
+}
+
+/// SEL-18
+#[test]
+fn one_share_leaves_room_in_the_mailbox_and_its_releases_overtake_its_data() {
+    let mut member = SingleMember::filled(0, b"").with_room();
+    let mut flood = vec![member.start_as("greedy", &put(132_000))];
+    flood.extend((0..98).map(|_| member.start_as("greedy", &put(4_000))));
+    let revoke =
+        Command::Revoke { lease: LEASE, granted_at: Index::default(), scope: Bytes::new() };
+    let release = member.start_as("greedy", &revoke);
+    member.iterations_until(|| release.has_message());
+    assert!(completed(&flood) < flood.len(), "the release has waited");
+    member.iterations_until(|| completed(&flood) == flood.len());
+    let refused = flood.into_iter().filter_map(|it| it.recv().unwrap().err());
+    let refused = refused.inspect(|error| assert!(error.is_overloaded(), "{error}")).count();
+    assert!((9..=12).contains(&refused), "{refused}");
 }

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-
 use crate::backend::{
     ChunkPage, ChunkQuery, Freshness, KeyHash, KeyIdentity, Limits, Lookup, Response,
 };
@@ -15,10 +13,11 @@ use crate::mvcc::tests::fixtures::{assert_fixture, decoded, encoded};
 use crate::mvcc::{
     EventFilter, KeyRange, KeyValue, RangePage, RangeSet, Record, RecordFields, RecordPages,
 };
-use crate::remote::{ClientFrame, MemberFrame, MemberMessage, RelayedWrite};
+use crate::remote::{ClientFrame, MemberFrame, MemberMessage, RelayedWrite, whole_frame};
 use crate::state_machine::lease::{LeaseFilter, LeasePage, LeaseTerms};
 use crate::state_machine::txn::{OpCommandResponse, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{CommandResponse, LeaseKeys, MemberRejection, Rejection};
+use crate::transport::Lane;
 
 const REVISION: Revision = Revision::new(300);
 const EARLIER: Revision = Revision::new(20);
@@ -102,10 +101,9 @@ fn the_frames_of_a_client_match_their_fixture() {
     ];
     frames.extend(lookups().iter().map(|it| lookup(Some(it.encode()))));
     let encode = |frame: &ClientFrame| {
-        let mut out = BytesMut::new();
-        frame.write_to(&mut out);
-        assert_eq!(ClientFrame::decode(Bytes::copy_from_slice(&out[4..])).as_ref(), Ok(frame));
-        out
+        assert_eq!(ClientFrame::decode(frame.encode()).as_ref(), Ok(frame));
+        let is_write = matches!(frame, ClientFrame::Write(_));
+        whole_frame(if is_write { Lane::Urgent } else { Lane::Bulk }, &frame.encode())
     };
     assert_fixture("client-frames", frames.iter().map(encode));
 }
@@ -263,9 +261,21 @@ fn the_frames_of_a_member_match_their_fixture() {
         decoded(encoded(&(KeyValue::new(tombstone), Some(kv())))),
     ];
     let mut messages = vec![
-        MemberMessage::Welcome { format: Format::FIRST, cluster: CLUSTER, member: MEMBER, limits },
+        MemberMessage::Welcome {
+            format: Format::FIRST,
+            cluster: CLUSTER,
+            member: MEMBER,
+            limits,
+            clients: 7,
+        },
         MemberMessage::Refused(Error::new(ErrorKind::UnsupportedFormat, "text")),
-        MemberMessage::Pong { number: 2, is_current: false, has_leader: true, watched: EARLIER },
+        MemberMessage::Pong {
+            number: 2,
+            is_current: false,
+            has_leader: true,
+            watched: EARLIER,
+            clients: 7,
+        },
         MemberMessage::Origin(Response::Done),
         MemberMessage::Written { sequence: 2, response: Response::Done },
         MemberMessage::Page { id: 1, events, next: (REVISION, 2) },
@@ -273,11 +283,9 @@ fn the_frames_of_a_member_match_their_fixture() {
     let replies = responses().into_iter().map(|response| MemberMessage::Reply { id: 1, response });
     messages.extend(replies);
     let encode = |message: MemberMessage| {
-        let (mut out, mut again) = (BytesMut::new(), BytesMut::new());
-        MemberFrame { term: Term::new(3), revision: REVISION, message }.write_to(&mut out);
-        MemberFrame::decode(Bytes::copy_from_slice(&out[4..])).unwrap().write_to(&mut again);
-        assert_eq!(again, out);
-        out
+        let frame = MemberFrame { term: Term::new(3), revision: REVISION, message }.encode();
+        assert_eq!(MemberFrame::decode(frame.clone()).unwrap().encode(), frame);
+        whole_frame(Lane::Bulk, &frame)
     };
     assert_fixture("member-frames", messages.into_iter().map(encode));
 }

@@ -1,3 +1,5 @@
+//! The quota, as a handle sees it.
+
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,6 +5,9 @@
 //! times. So if they checked while applying, one member could reject a write that the others apply,
 //! and its data would then differ.
 //!
+//! A write that has waited for its turn is checked again, so concurrent writes exceed the quota
+//! only by what is in flight (`node/driver/write_queue.rs`).
+//!
 //! A full store must let its users free space:
 //!
 //! | write | limit of the live data |
@@ -17,43 +20,30 @@
 //! The third kind is an estimate: concurrent writes can all count the same deleted key. Its limit
 //! keeps them from taking the reserve of the second kind.
 
-#[cfg(test)]
-mod tests;
-
-use crate::backend::Limits;
+use super::Limits;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValue, MvccReader};
 use crate::state_machine::queue::EnqueueCommand;
-use crate::state_machine::{Command, is_holder_key, txn};
+use crate::state_machine::{Command, txn};
 
 /// The space that a version needs in addition to its key and value, as etcd estimates it.
 const VERSION_BYTES: usize = 256;
 const LEASE_BYTES: usize = 64;
 
-/// The largest key and value of a lock or an election that may use the reserve.
-const MAX_HOLDER_BYTES: usize = 4 << 10;
+/// The highest cost of a write that may use the reserve of leases, locks and claims.
+const MAX_RESERVE_COST: usize = 16 << 10;
 
 /// The number of keys of a deleted range that count as freed.
 const MAX_FREED_KEYS: usize = 16;
 
-/// The space that a command needs.
-#[derive(Clone, Copy, Default)]
-struct WriteCost {
-    bytes: usize,
-    /// Whether the command writes anything but leases, locks and claims.
-    has_data: bool,
-}
-
 /// Fails if the data that `command` adds does not fit into the quota.
-pub(super) fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<()> {
-    let WriteCost { bytes: cost, has_data } = match command {
+pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<()> {
+    let cost = match command {
         Command::Put(put) => put_cost(reader, put),
         Command::Txn(txn) => txn_cost(reader, txn),
         Command::Enqueue(enqueue) => enqueue_cost(enqueue),
-        Command::Take(take) if take.claim.is_some() => {
-            WriteCost { bytes: VERSION_BYTES + take.hint.len(), has_data: false }
-        }
-        Command::Grant { .. } => WriteCost { bytes: LEASE_BYTES, has_data: false },
+        Command::Take(take) if take.claim.is_some() => VERSION_BYTES + take.hint.len(),
+        Command::Grant { .. } => LEASE_BYTES,
         _ => return Ok(()),
     };
 
@@ -61,7 +51,8 @@ pub(super) fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> 
     let bytes = used_bytes(limits, reader);
     let fits = |reserve: u64| (bytes as u64 + cost as u64) < quota.saturating_add(reserve);
     if cost == 0
-        || fits(if has_data { 0 } else { quota / 8 })
+        || fits(0)
+        || (fits(quota / 8) && cost <= MAX_RESERVE_COST && !command.adds_data())
         || (!with_history && fits(quota / 16) && frees_space(reader, command))
     {
         return Ok(());
@@ -79,7 +70,7 @@ pub(super) fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> 
 }
 
 /// Returns whether the quota rejects even the smallest put: a key of one byte without a lease.
-pub(crate) fn is_at_quota(limits: &Limits, reader: &MvccReader) -> bool {
+pub fn is_at_quota(limits: &Limits, reader: &MvccReader) -> bool {
     (used_bytes(limits, reader) + VERSION_BYTES + 1) as u64 >= limits.quota_bytes
 }
 
@@ -87,19 +78,17 @@ fn used_bytes(limits: &Limits, reader: &MvccReader) -> usize {
     if limits.quota_includes_history { reader.readable_bytes() } else { reader.live_bytes() }
 }
 
-fn put_cost(reader: &MvccReader, put: &txn::PutCommand) -> WriteCost {
+fn put_cost(reader: &MvccReader, put: &txn::PutCommand) -> usize {
     let mut value = put.value.len();
     if put.ignore_value {
         // The new version contains a copy of the current value.
         value = current(reader, &put.key).map_or(0, |kv| kv.value_len());
     }
-    let bytes = put.key.len() + value;
-    let is_holder = bytes <= MAX_HOLDER_BYTES && is_holder_key(&put.key, put.lease);
-    WriteCost { bytes: VERSION_BYTES + bytes, has_data: !is_holder }
+    VERSION_BYTES + put.key.len() + value
 }
 
-fn enqueue_cost(enqueue: &EnqueueCommand) -> WriteCost {
-    WriteCost { bytes: VERSION_BYTES + enqueue.queue.len() + enqueue.value.len(), has_data: true }
+fn enqueue_cost(enqueue: &EnqueueCommand) -> usize {
+    VERSION_BYTES + enqueue.queue.len() + enqueue.value.len()
 }
 
 fn current(reader: &MvccReader, key: &[u8]) -> Option<KeyValue> {
@@ -121,7 +110,7 @@ fn version_bytes(kv: &KeyValue) -> usize {
 
 fn put_growth(reader: &MvccReader, put: &txn::PutCommand) -> i128 {
     let replaced = current(reader, &put.key).as_ref().map_or(0, version_bytes);
-    put_cost(reader, put).bytes as i128 - replaced as i128
+    put_cost(reader, put) as i128 - replaced as i128
 }
 
 /// Returns by how many bytes the live data grows, with the branch that lets it grow more.
@@ -129,7 +118,7 @@ fn txn_growth(reader: &MvccReader, txn: &txn::TxnCommand) -> i128 {
     let op_growth = |op: &txn::OpCommand| match op {
         txn::OpCommand::Put(put) => put_growth(reader, put),
         txn::OpCommand::Txn(txn) => txn_growth(reader, txn),
-        txn::OpCommand::Enqueue(enqueue) => enqueue_cost(enqueue).bytes as i128,
+        txn::OpCommand::Enqueue(enqueue) => enqueue_cost(enqueue) as i128,
         txn::OpCommand::Delete(delete) => {
             let first =
                 reader.pin(None).and_then(|at| at.chunk(&delete.range, None, MAX_FREED_KEYS));
@@ -142,22 +131,13 @@ fn txn_growth(reader: &MvccReader, txn: &txn::TxnCommand) -> i128 {
 }
 
 /// Returns the cost of the more expensive branch.
-fn txn_cost(reader: &MvccReader, txn: &txn::TxnCommand) -> WriteCost {
+fn txn_cost(reader: &MvccReader, txn: &txn::TxnCommand) -> usize {
     let op_cost = |op: &txn::OpCommand| match op {
         txn::OpCommand::Put(put) => put_cost(reader, put),
         txn::OpCommand::Txn(txn) => txn_cost(reader, txn),
         txn::OpCommand::Enqueue(enqueue) => enqueue_cost(enqueue),
-        txn::OpCommand::Range(_) | txn::OpCommand::Delete(_) => WriteCost::default(),
+        txn::OpCommand::Range(_) | txn::OpCommand::Delete(_) => 0,
     };
-    let branch_cost = |ops: &[txn::OpCommand]| {
-        ops.iter().map(op_cost).fold(WriteCost::default(), |sum, cost| WriteCost {
-            bytes: sum.bytes + cost.bytes,
-            has_data: sum.has_data || cost.has_data,
-        })
-    };
-    let (success, failure) = (branch_cost(&txn.success), branch_cost(&txn.failure));
-    WriteCost {
-        bytes: success.bytes.max(failure.bytes),
-        has_data: success.has_data || failure.has_data,
-    }
+    let branch_cost = |ops: &[txn::OpCommand]| ops.iter().map(op_cost).sum::<usize>();
+    branch_cost(&txn.success).max(branch_cost(&txn.failure))
 }

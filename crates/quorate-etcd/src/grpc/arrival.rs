@@ -1,0 +1,122 @@
+//! Limits the memory of the large requests that have not arrived completely.
+//!
+//! A connection interleaves its calls, so hundreds of requests can be incomplete at once. They
+//! cannot wait, because their unread bytes would block the other calls of their connection.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+
+use axum::body::Body;
+use axum::extract::Request;
+use bytes::Bytes;
+use http_body::Frame;
+use tonic::Status;
+
+use super::budget::{ClientConnection, MAX_EXEMPT_BYTES};
+use super::error::EtcdError;
+
+/// A request fails if this many bytes of others have arrived at the member, or on its connection.
+const MAX_BYTES: [usize; 2] = [128 << 20, 32 << 20];
+
+/// The body of a call with one request, which counts its bytes until it is decoded.
+struct ArrivingBody {
+    body: Body,
+    member: Arc<AtomicUsize>,
+    connection: ClientConnection,
+    received: usize,
+    counted: usize,
+}
+
+/// Makes a large request fail if too many are arriving. `member` counts their bytes.
+pub(super) fn limit(request: Request, member: &Arc<AtomicUsize>) -> Request {
+    let Some(connection) = request.extensions().get().cloned() else { return request };
+    let member = Arc::clone(member);
+    request
+        .map(|body| Body::new(ArrivingBody { body, member, connection, received: 0, counted: 0 }))
+}
+
+impl ArrivingBody {
+    fn counters(&self) -> [&AtomicUsize; 2] {
+        [&self.member, self.connection.arriving_bytes()]
+    }
+
+    /// Returns false if there is no room. One request of each connection always has room.
+    fn admit(&mut self, data: &[u8]) -> bool {
+        self.received += data.len();
+        if self.received <= MAX_EXEMPT_BYTES {
+            return true;
+        }
+        let own = std::mem::replace(&mut self.counted, self.received);
+        let others =
+            self.counters().map(|it| it.fetch_add(self.counted - own, Ordering::Relaxed) - own);
+        others[1] == 0 || others.into_iter().zip(MAX_BYTES).all(|(others, max)| others < max)
+    }
+}
+
+impl http_body::Body for ArrivingBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
+        if data.is_some_and(|data| !self.admit(data)) {
+            let refusal = Status::from(EtcdError::TooManyRequests);
+            return Poll::Ready(Some(Err(axum::Error::new(refusal))));
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
+
+impl Drop for ArrivingBody {
+    fn drop(&mut self) {
+        for counter in self.counters().into_iter().filter(|_| self.counted > 0) {
+            counter.fetch_sub(self.counted, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt, StreamExt, stream};
+
+    use super::*;
+
+    /// Starts a call whose bytes arrive in two pieces. Returns its body, or the refusal.
+    fn start(member: &Arc<AtomicUsize>, of: &ClientConnection, len: usize) -> Result<Body, Status> {
+        let pieces = [vec![0; 9], vec![0; len - 9]].map(Ok::<_, Status>);
+        let mut request = Request::new(Body::from_stream(stream::iter(pieces)));
+        request.extensions_mut().insert(of.clone());
+        let mut data = limit(request, member).into_body().into_data_stream();
+        for _ in 0..2 {
+            data.next()
+                .now_or_never()
+                .flatten()
+                .unwrap()
+                .map_err(|it| Status::from_error(it.into()))?;
+        }
+        Ok(Body::new(data))
+    }
+
+    #[test]
+    fn large_requests_have_a_limit_for_each_connection_and_for_all() {
+        let (member, connections) = (Arc::default(), <[ClientConnection; 5]>::default());
+        let fill = |of| std::iter::from_fn(|| start(&member, of, 1 << 20).ok()).collect::<Vec<_>>();
+        let calls = connections.each_ref().map(fill);
+        assert_eq!(calls.each_ref().map(Vec::len), [32, 32, 32, 32, 1]);
+        let refusal = start(&member, &connections[4], 1 << 20).unwrap_err();
+        assert_eq!(refusal.message(), EtcdError::TooManyRequests.text());
+        start(&member, &connections[0], 32 << 10).map(drop).unwrap();
+        drop(calls);
+        assert_eq!(member.load(Ordering::Relaxed), 0);
+    }
+}

@@ -1,0 +1,271 @@
+//! Scenarios in which healthy callers must keep their sessions, and make progress.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::rng::SimRng;
+use crate::{Builder, Cluster, Faults, Seed};
+use quorate::internals::repetitions;
+use quorate::lock::LockGuard;
+use quorate::{Access, Compare, Config, KeyRange, Op, Result, Session, Store};
+
+const SECOND: Duration = Duration::from_secs(1);
+const TWO_MEGABITS: NonZeroU32 = NonZeroU32::new(250_000).unwrap();
+
+/// A cluster with bystanders, and callers that are in their way.
+struct Neighborhood {
+    cluster: Cluster,
+    rng: SimRng,
+    holders: Vec<(Session, LockGuard)>,
+    has_ended: Arc<AtomicBool>,
+}
+
+impl Neighborhood {
+    fn new(seed: u64, builder: impl FnOnce(Builder) -> Builder) -> Self {
+        let (mut rng, has_ended) = (SimRng::new(Seed::new(seed)), Arc::default());
+        // A constant delay keeps the order of the envelopes, as TCP does.
+        let delay = rng.duration(SECOND / 1_000, SECOND / 100);
+        let faults = Faults::none().delay(delay..delay);
+        let cluster = builder(Builder::new(Seed::new(seed)).faults(faults)).build().unwrap();
+        cluster.wait_for_leader().unwrap();
+        Self { cluster, rng, holders: Vec::new(), has_ended }
+    }
+
+    fn client(&self, name: &str) -> Store {
+        self.cluster.connect(name, Access::all()).wait().unwrap()
+    }
+
+    fn any_member(&mut self) -> String {
+        self.rng.pick(&self.cluster.names()).unwrap().clone()
+    }
+
+    fn members(&self) -> Vec<Store> {
+        self.cluster.names().iter().map(|name| self.cluster.store(name).unwrap()).collect()
+    }
+
+    /// Holds a lock until the end. The shortest TTL applies for zero.
+    fn hold(&mut self, store: &Store, ttl: Duration) {
+        let session = store.session(ttl).wait().unwrap();
+        let guard = store.lock(format!("lock{}", self.holders.len())).acquire(&session).wait();
+        self.holders.push((session, guard.unwrap()));
+    }
+
+    /// Starts callers that repeat a call, with a pause after each. `check` receives the errors.
+    fn repeat<T, F: IntoFuture<Output = Result<T>, IntoFuture: Send>>(
+        &self,
+        (callers, pause): (usize, Duration),
+        call: impl Fn() -> F + Clone + Send + 'static,
+        is_expected: fn(&quorate::Error) -> bool,
+    ) {
+        for _ in 0..callers {
+            let (cluster, has_ended) = (self.cluster.clone(), Arc::clone(&self.has_ended));
+            let call = call.clone();
+            self.cluster.spawn(async move {
+                while !has_ended.load(Ordering::Relaxed) {
+                    let future = call().into_future();
+                    if let Some(error) = future.await.err().filter(|error| !is_expected(error)) {
+                        return cluster.fail(format!("a call fails: {error}"));
+                    }
+                    cluster.clock().sleep(pause).await;
+                }
+            });
+        }
+    }
+
+    /// Lets a caller on each member, and a client, hold a lock and put a small key.
+    fn add_bystanders(&mut self, ttl: Duration, is_expected: fn(&quorate::Error) -> bool) {
+        for store in self.members().into_iter().chain([self.client("bystander")]) {
+            self.hold(&store, ttl);
+            self.repeat((1, SECOND / 2), move || store.put("bystander", ""), is_expected);
+        }
+    }
+
+    fn run(&self, duration: Duration) {
+        self.cluster.run_for(duration).unwrap();
+        let lost = self.holders.iter().filter(|(_, guard)| guard.is_lost()).count();
+        assert_eq!(lost, 0, "lost sessions with the seed {}", self.cluster.seed());
+    }
+
+    fn finish(self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+        self.cluster.heal();
+        self.run(SECOND * 2);
+    }
+
+    fn clients_by_member(&self, count: usize) -> Vec<usize> {
+        let mut counts = BTreeMap::from_iter(self.cluster.names().into_iter().map(|it| (it, 0)));
+        let members = (0..count).filter_map(|at| self.cluster.member_of(&format!("worker{at}")));
+        members.for_each(|member| *counts.get_mut(&member).unwrap() += 1);
+        counts.into_values().collect()
+    }
+}
+
+fn is_overload(error: &quorate::Error) -> bool {
+    error.is_timeout() || error.is_overloaded()
+}
+
+/// SEL-19
+#[test]
+fn renewals_overtake_bulk_data_on_a_slow_link() {
+    for seed in 0..repetitions(60) {
+        let mut it = Neighborhood::new(seed, |builder| builder.members(1));
+        let (store, bytes) = (it.client("slow"), *it.rng.pick(&[90 << 10, 900_000]).unwrap());
+        let value = Bytes::from(vec![7; bytes]);
+        store.put("large", value.clone()).wait().unwrap();
+        it.hold(&store, Duration::ZERO);
+        it.cluster.limit_client_bandwidth("slow", TWO_MEGABITS).unwrap();
+        let (writer, reader) = (store.clone(), store);
+        if seed % 3 != 1 {
+            it.repeat((40, SECOND), move || writer.put("other", value.clone()), is_overload);
+        }
+        if seed % 3 != 0 {
+            it.repeat((256, SECOND), move || reader.get("large"), is_overload);
+        }
+        it.run(SECOND * 45);
+        it.finish();
+    }
+}
+
+/// SEL-18
+#[test]
+fn renewals_overtake_bulk_data_on_the_slow_links_of_a_member() {
+    for seed in 0..repetitions(40) {
+        let mut it = Neighborhood::new(seed, |builder| builder);
+        it.add_bystanders(SECOND * 10, is_overload);
+        for member in it.cluster.names() {
+            it.cluster.limit_bandwidth(&member, TWO_MEGABITS).unwrap();
+        }
+        let member = it.any_member();
+        let (store, value) = (it.cluster.store(&member).unwrap(), Bytes::from(vec![7; 90 << 10]));
+        it.repeat((40, SECOND), move || store.put("large", value.clone()), is_overload);
+        it.run(SECOND * 30);
+        it.finish();
+    }
+}
+
+/// SEL-18
+#[test]
+fn bystanders_make_progress_beside_greedy_clients() {
+    for seed in 0..repetitions(60) {
+        let mut it = Neighborhood::new(seed, |builder| builder);
+        let (store, value) = (it.client("greedy"), Bytes::from(vec![7; 100_000]));
+        for first in 0..20 {
+            let puts = (0..100).map(|at| Op::put(format!("keys/{first}/{at}"), ""));
+            store.txn().then(puts.collect::<Vec<_>>()).wait().unwrap();
+        }
+        store.put("large", value.clone()).wait().unwrap();
+        it.add_bystanders(Duration::ZERO, |_| false);
+        // The simulation has no processor time, so the links between the members limit the rate.
+        for member in it.cluster.names() {
+            it.cluster.limit_bandwidth(&member, NonZeroU32::new(1_000_000).unwrap()).unwrap();
+        }
+        let exists = || Compare::version(KeyRange::prefix("keys/")).greater_than(0);
+        let scan = move |store: &Store| (0..99).fold(store.txn(), |txn, _| txn.when(exists()));
+        for number in 0..=it.rng.below(3) {
+            let (store, value) = (it.client(&format!("greedy{number}")), value.clone());
+            match (seed + number) % 3 {
+                0 => it.repeat((100, SECOND), move || store.put("k", value.clone()), is_overload),
+                1 => {
+                    it.repeat(
+                        (2, SECOND),
+                        move || scan(&store).then(Op::put("k", "")),
+                        is_overload,
+                    );
+                }
+                _ => it.repeat(
+                    (9, SECOND),
+                    move || store.put("large", "").ignore_value(),
+                    is_overload,
+                ),
+            }
+        }
+        it.run(SECOND * 8);
+        it.finish();
+    }
+}
+
+/// DUR-23
+#[test]
+fn nearly_full_disks_recover_after_a_deletion() {
+    for seed in 0..repetitions(60) {
+        let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(16 << 10);
+        let count = if seed % 3 == 0 { 1 } else { 3 };
+        let mut it = Neighborhood::new(seed, |builder| builder.members(count).config(small));
+        for position in 0..count {
+            let disk = it.cluster.shared.world.lock().nodes[position].disk.clone();
+            disk.set_capacity(Some(disk.used() + (2 << 20) + it.rng.below(50_000)));
+        }
+        it.add_bystanders(Duration::ZERO, quorate::Error::is_no_space);
+        let (store, value) = (it.client("filler"), Bytes::from(vec![7; 10_000]));
+        let put = |key: String| {
+            let fits = |_: &_| {
+                let result = store.put(key.clone(), value.clone()).wait();
+                assert!(
+                    result.as_ref().err().is_none_or(quorate::Error::is_no_space),
+                    "{result:?}"
+                );
+                it.run(if result.is_ok() { SECOND / 100 } else { SECOND });
+                result.is_ok()
+            };
+            (0..15).find(fits).is_some()
+        };
+        // The history gives way by itself.
+        assert!((0..400).all(|_| put("same".to_owned())), "seed {seed}");
+        let filled = (0..999).take_while(|at| put(format!("data/{}/{at}", at % 2))).count();
+        assert!((90..210).contains(&filled), "seed {seed}: {filled} keys fit");
+        let session = store.session(Duration::ZERO).wait().unwrap();
+        let guard = store.lock("cleanup").acquire(&session).wait().unwrap();
+        guard.txn().then(Op::delete(KeyRange::prefix("data/0/"))).wait().unwrap();
+        assert!((0..filled / 4).all(|at| put(format!("more/{at}"))), "seed {seed}");
+        it.finish();
+    }
+}
+
+/// SEL-20
+#[test]
+fn no_client_loses_its_session_if_two_of_five_members_are_cut_off() {
+    for seed in 0..repetitions(40) {
+        let mut it = Neighborhood::new(seed, |builder| builder.members(5));
+        for at in 0..30 {
+            it.hold(&it.client(&format!("worker{at}")), Duration::ZERO);
+        }
+        let (leader, mut names) = (it.cluster.leader().unwrap(), it.cluster.names());
+        names.retain(|name| *name != leader);
+        names.rotate_left(it.rng.position(4));
+        let minority: Vec<_> = names.drain(..2).collect();
+        for (one, other) in
+            minority.iter().flat_map(|it| names.iter().chain([&leader]).map(move |b| (it, b)))
+        {
+            it.cluster.cut(one, other).and(it.cluster.cut(other, one)).unwrap();
+        }
+        it.run(SECOND * 20);
+        it.finish();
+    }
+}
+
+/// SEL-20
+#[test]
+fn the_clients_spread_again_after_the_members_have_restarted_in_turn() {
+    for seed in 0..repetitions(10) {
+        let mut it = Neighborhood::new(seed, |builder| builder);
+        for at in 0..45 {
+            it.hold(&it.client(&format!("worker{at}")), SECOND * 10);
+        }
+        for member in it.cluster.names() {
+            it.cluster.crash(&member).unwrap();
+            it.run(SECOND * 2);
+            it.cluster.start(&member).unwrap();
+            it.run(SECOND * 2);
+        }
+        assert!(it.clients_by_member(45)[2] < 10, "{:?}", it.clients_by_member(45));
+        it.run(SECOND * 40);
+        let counts = it.clients_by_member(45);
+        assert!(counts.iter().all(|count| (11..=19).contains(count)), "seed {seed}: {counts:?}");
+        it.finish();
+    }
+}

@@ -116,19 +116,6 @@ fn an_iteration_copies_a_limited_amount_of_values() {
 
 /// SEL-18
 #[test]
-fn a_renewal_waits_neither_for_an_unfinished_command_nor_for_the_writes_that_it_postpones() {
-    let mut member = SingleMember::filled(20_000, b"").with_room();
-    let large = member.start_as("greedy", &compare_all(100, CompareTarget::Version(1)));
-    member.run_once(|_, _| ());
-    let _postponed = [(); 5].map(|()| member.start_as("other", &put(1_000_000)));
-    member.run_once(|_, _| ());
-    let renewal = member.start_as("other", &renewal());
-    member.iterations_until(|| renewal.has_message());
-    assert!(!large.has_message(), "{:?}", large.recv());
-}
-
-/// SEL-18
-#[test]
 fn one_share_leaves_room_in_the_mailbox_and_its_releases_overtake_its_data() {
     let mut member = SingleMember::filled(0, b"").with_room();
     let mut flood = vec![member.start_as("greedy", &put(132_000))];

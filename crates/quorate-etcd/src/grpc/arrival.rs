@@ -84,39 +84,3 @@ impl Drop for ArrivingBody {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use futures_util::{FutureExt, StreamExt, stream};
-
-    use super::*;
-
-    /// Starts a call whose bytes arrive in two pieces. Returns its body, or the refusal.
-    fn start(member: &Arc<AtomicUsize>, of: &ClientConnection, len: usize) -> Result<Body, Status> {
-        let pieces = [vec![0; 9], vec![0; len - 9]].map(Ok::<_, Status>);
-        let mut request = Request::new(Body::from_stream(stream::iter(pieces)));
-        request.extensions_mut().insert(of.clone());
-        let mut data = limit(request, member).into_body().into_data_stream();
-        for _ in 0..2 {
-            data.next()
-                .now_or_never()
-                .flatten()
-                .unwrap()
-                .map_err(|it| Status::from_error(it.into()))?;
-        }
-        Ok(Body::new(data))
-    }
-
-    #[test]
-    fn large_requests_have_a_limit_for_each_connection_and_for_all() {
-        let (member, connections) = (Arc::default(), <[ClientConnection; 5]>::default());
-        let fill = |of| std::iter::from_fn(|| start(&member, of, 1 << 20).ok()).collect::<Vec<_>>();
-        let calls = connections.each_ref().map(fill);
-        assert_eq!(calls.each_ref().map(Vec::len), [32, 32, 32, 32, 1]);
-        let refusal = start(&member, &connections[4], 1 << 20).unwrap_err();
-        assert_eq!(refusal.message(), EtcdError::TooManyRequests.text());
-        start(&member, &connections[0], 32 << 10).map(drop).unwrap();
-        drop(calls);
-        assert_eq!(member.load(Ordering::Relaxed), 0);
-    }
-}

@@ -6,8 +6,8 @@ use crate::time::Instant;
 
 /// Allows as much work in flight as was delivered in the last half of an election timeout.
 ///
-/// So urgent work waits about that long behind the rest, however slow the link or the disk is. On a
-/// fast path, the window doubles with each round trip, like the slow start of TCP.
+/// Urgent work therefore waits about half an election timeout for earlier work, even on a slow link
+/// or disk. On a fast one, the window doubles with each round trip, like the slow start of TCP.
 #[derive(Debug)]
 pub struct SendWindow {
     min: usize,

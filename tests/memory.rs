@@ -128,6 +128,29 @@ fn frequent_compactions_leave_no_sparse_pages() {
     wait_for_limit(&cluster);
 }
 
+/// The log has a few kilobytes, and its entries copy 300 MB.
+#[test]
+fn a_recovery_frees_the_values_that_short_entries_have_copied() {
+    let _exclusive = EXCLUSIVE.lock();
+    let (cluster, store) = open(1, |config| {
+        config.retain_all(false).quota_bytes(32 << 20).snapshot_log_bytes(1 << 30)
+    });
+    put(&store, "key", LARGE_VALUE_BYTES);
+    for _ in 0..330 {
+        store.put("key", "").ignore_value().wait().unwrap();
+    }
+    drop(store);
+    cluster.crash(0).wait().unwrap();
+    let before = used_bytes();
+    std::thread::scope(|scope| {
+        let recovery = scope.spawn(|| cluster.start(0).wait().unwrap());
+        while !recovery.is_finished() {
+            assert!(used_bytes() < before + (128 << 20), "{} bytes after {before}", used_bytes());
+        }
+    });
+    assert_eq!(cluster.store(0).unwrap().get("key").wait().unwrap().kv.unwrap().version(), 331);
+}
+
 #[test]
 fn verify_holds_no_values_and_a_replay_changes_the_members() {
     let _exclusive = EXCLUSIVE.lock();

@@ -34,7 +34,7 @@ use crate::error::{Error, ErrorKind};
 use crate::state_machine::{Command, CommandResponse, MAX_WINDOW, decode_command, set_header};
 use crate::time::Instant;
 
-/// A write is sent again after a retry interval for each of these bytes, up to a maximum.
+/// The delay before a write is sent again grows by one interval per 4 KiB, up to 15 intervals.
 const BYTES_PER_RETRY_INTERVAL: usize = 4 << 10;
 const MAX_SIZE_FACTOR: u32 = 15;
 

@@ -55,9 +55,9 @@ pub trait Backend: Scheduler {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConnectionState {
-    /// The node, or the member that serves the client, knows a leader.
+    /// The node, or the member that serves the client, learns of new writes.
     Connected,
-    /// The node waits for a leader, or the client for a member that has one. Calls wait meanwhile.
+    /// The node waits for a leader or for its disk, or the client for a member with a quorum.
     Reconnecting {
         /// When the contact ended.
         since: std::time::Instant,

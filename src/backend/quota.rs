@@ -23,37 +23,31 @@
 use super::Limits;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValue, MvccReader};
-use crate::state_machine::queue::EnqueueCommand;
+use crate::state_machine::queue::{EnqueueCommand, TakeCommand};
 use crate::state_machine::{Command, txn};
 
 /// The space that a version needs in addition to its key and value, as etcd estimates it.
 const VERSION_BYTES: usize = 256;
 const LEASE_BYTES: usize = 64;
 
-/// The highest cost of a write that may use the reserve of leases, locks and claims.
-const MAX_RESERVE_COST: usize = 16 << 10;
+/// The most that a write may add if it uses the reserve of leases, locks and claims.
+const MAX_RESERVE_BYTES: usize = 16 << 10;
 
 /// The number of keys of a deleted range that count as freed.
 const MAX_FREED_KEYS: usize = 16;
 
 /// Fails if the data that `command` adds does not fit into the quota.
 pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<()> {
-    let cost = match command {
-        Command::Put(put) => put_cost(reader, put),
-        Command::Txn(txn) => txn_cost(reader, txn),
-        Command::Enqueue(enqueue) => enqueue_cost(enqueue),
-        Command::Take(take) if take.claim.is_some() => VERSION_BYTES + take.hint.len(),
-        Command::Grant { .. } => LEASE_BYTES,
-        _ => return Ok(()),
-    };
-
+    let added = added_bytes(reader, command);
+    if added == 0 {
+        return Ok(());
+    }
     let (quota, with_history) = (limits.quota_bytes, limits.quota_includes_history);
     let bytes = used_bytes(limits, reader);
-    let fits = |reserve: u64| (bytes as u64 + cost as u64) < quota.saturating_add(reserve);
-    if cost == 0
-        || fits(0)
-        || (fits(quota / 8) && cost <= MAX_RESERVE_COST && !command.adds_data())
-        || (!with_history && fits(quota / 16) && frees_space(reader, command))
+    let fits = |reserve: u64| (bytes as u64 + added as u64) < quota.saturating_add(reserve);
+    if fits(0)
+        || (fits(quota / 8) && added <= MAX_RESERVE_BYTES && !command.adds_data())
+        || (!with_history && fits(quota / 16) && frees_space(reader, command, 0))
     {
         return Ok(());
     }
@@ -63,10 +57,32 @@ pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<
         ("live data has", "delete keys")
     };
     let message = format!(
-        "no space for {cost} more bytes: the {data} {bytes} bytes (quota_bytes is {quota}); \
+        "no space for {added} more bytes: the {data} {bytes} bytes (quota_bytes is {quota}); \
          {remedy}"
     );
     Err(Error::new(ErrorKind::NoSpace, message))
+}
+
+/// Returns whether a command may use the margin of a disk.
+///
+/// A replaced version stays in the history. So a write of data must free a version more than it
+/// adds, like the acknowledgement of a job, and a caller cannot repeat such writes without end.
+pub fn is_cleanup(reader: &MvccReader, command: &Command) -> bool {
+    added_bytes(reader, command) <= MAX_RESERVE_BYTES
+        && (!command.adds_data() || frees_space(reader, command, VERSION_BYTES))
+}
+
+fn added_bytes(reader: &MvccReader, command: &Command) -> usize {
+    match command {
+        Command::Put(put) => put_bytes(reader, put),
+        Command::Txn(txn) => txn_bytes(reader, txn),
+        Command::Enqueue(enqueue) => enqueue_bytes(enqueue),
+        Command::Take(TakeCommand { queue, claim: Some(claim), .. }) => {
+            VERSION_BYTES + queue.len() + claim.id.len()
+        }
+        Command::Grant { .. } => LEASE_BYTES,
+        _ => 0,
+    }
 }
 
 /// Returns whether the quota rejects even the smallest put: a key of one byte without a lease.
@@ -78,7 +94,7 @@ fn used_bytes(limits: &Limits, reader: &MvccReader) -> usize {
     if limits.quota_includes_history { reader.readable_bytes() } else { reader.live_bytes() }
 }
 
-fn put_cost(reader: &MvccReader, put: &txn::PutCommand) -> usize {
+fn put_bytes(reader: &MvccReader, put: &txn::PutCommand) -> usize {
     let mut value = put.value.len();
     if put.ignore_value {
         // The new version contains a copy of the current value.
@@ -87,7 +103,7 @@ fn put_cost(reader: &MvccReader, put: &txn::PutCommand) -> usize {
     VERSION_BYTES + put.key.len() + value
 }
 
-fn enqueue_cost(enqueue: &EnqueueCommand) -> usize {
+fn enqueue_bytes(enqueue: &EnqueueCommand) -> usize {
     VERSION_BYTES + enqueue.queue.len() + enqueue.value.len()
 }
 
@@ -95,11 +111,14 @@ fn current(reader: &MvccReader, key: &[u8]) -> Option<KeyValue> {
     reader.get(key, None).ok().and_then(|(_, kv)| kv)
 }
 
-/// Returns whether a command would replace or delete at least as much as it adds, if it ran now.
-fn frees_space(reader: &MvccReader, command: &Command) -> bool {
+/// Returns whether a command would free `surplus` bytes more than it adds, if it ran now.
+fn frees_space(reader: &MvccReader, command: &Command, surplus: usize) -> bool {
+    let frees = |growth: i128| growth + surplus as i128 <= 0;
     match command {
-        Command::Put(put) => put_growth(reader, put) <= 0,
-        Command::Txn(txn) => txn_growth(reader, txn) <= 0,
+        Command::Put(put) => frees(put_growth(reader, put)),
+        Command::Txn(txn) => [&txn.success, &txn.failure]
+            .into_iter()
+            .all(|ops| branch_bytes(reader, ops) == 0 || frees(branch_growth(reader, ops))),
         _ => false,
     }
 }
@@ -110,15 +129,18 @@ fn version_bytes(kv: &KeyValue) -> usize {
 
 fn put_growth(reader: &MvccReader, put: &txn::PutCommand) -> i128 {
     let replaced = current(reader, &put.key).as_ref().map_or(0, version_bytes);
-    put_cost(reader, put) as i128 - replaced as i128
+    put_bytes(reader, put) as i128 - replaced as i128
 }
 
-/// Returns by how many bytes the live data grows, with the branch that lets it grow more.
-fn txn_growth(reader: &MvccReader, txn: &txn::TxnCommand) -> i128 {
+/// Returns by how many bytes the live data grows at most.
+fn branch_growth(reader: &MvccReader, ops: &[txn::OpCommand]) -> i128 {
     let op_growth = |op: &txn::OpCommand| match op {
         txn::OpCommand::Put(put) => put_growth(reader, put),
-        txn::OpCommand::Txn(txn) => txn_growth(reader, txn),
-        txn::OpCommand::Enqueue(enqueue) => enqueue_cost(enqueue) as i128,
+        txn::OpCommand::Txn(txn) if txn.compares.is_empty() => branch_growth(reader, &txn.success),
+        txn::OpCommand::Txn(txn) => {
+            branch_growth(reader, &txn.success).max(branch_growth(reader, &txn.failure))
+        }
+        txn::OpCommand::Enqueue(enqueue) => enqueue_bytes(enqueue) as i128,
         txn::OpCommand::Delete(delete) => {
             let first =
                 reader.pin(None).and_then(|at| at.chunk(&delete.range, None, MAX_FREED_KEYS));
@@ -126,18 +148,20 @@ fn txn_growth(reader: &MvccReader, txn: &txn::TxnCommand) -> i128 {
         }
         txn::OpCommand::Range(_) => 0,
     };
-    let branch_growth = |ops: &[txn::OpCommand]| ops.iter().map(op_growth).sum::<i128>();
-    branch_growth(&txn.success).max(branch_growth(&txn.failure))
+    ops.iter().map(op_growth).sum()
 }
 
-/// Returns the cost of the more expensive branch.
-fn txn_cost(reader: &MvccReader, txn: &txn::TxnCommand) -> usize {
-    let op_cost = |op: &txn::OpCommand| match op {
-        txn::OpCommand::Put(put) => put_cost(reader, put),
-        txn::OpCommand::Txn(txn) => txn_cost(reader, txn),
-        txn::OpCommand::Enqueue(enqueue) => enqueue_cost(enqueue),
+/// Returns the bytes of the branch that adds more.
+fn txn_bytes(reader: &MvccReader, txn: &txn::TxnCommand) -> usize {
+    branch_bytes(reader, &txn.success).max(branch_bytes(reader, &txn.failure))
+}
+
+fn branch_bytes(reader: &MvccReader, ops: &[txn::OpCommand]) -> usize {
+    let op_bytes = |op: &txn::OpCommand| match op {
+        txn::OpCommand::Put(put) => put_bytes(reader, put),
+        txn::OpCommand::Txn(txn) => txn_bytes(reader, txn),
+        txn::OpCommand::Enqueue(enqueue) => enqueue_bytes(enqueue),
         txn::OpCommand::Range(_) | txn::OpCommand::Delete(_) => 0,
     };
-    let branch_cost = |ops: &[txn::OpCommand]| ops.iter().map(op_cost).sum::<usize>();
-    branch_cost(&txn.success).max(branch_cost(&txn.failure))
+    ops.iter().map(op_bytes).sum()
 }

@@ -71,11 +71,13 @@ impl Backend for NodeShared {
     }
 
     fn connection_state(&self) -> ConnectionState {
-        if self.watch_hub.has_leader() {
-            return ConnectionState::Connected;
+        // The flag spares a connected node the driver lock.
+        if !self.is_connected.load(Ordering::Acquire)
+            && let Some((since, reason)) = self.with_replica(Replica::outage)
+        {
+            return ConnectionState::Reconnecting { since: self.clock.system_time(since), reason };
         }
-        let (since, reason) = self.with_replica(Replica::outage);
-        ConnectionState::Reconnecting { since: self.clock.system_time(since), reason }
+        ConnectionState::Connected
     }
 }
 

@@ -86,6 +86,8 @@ pub(super) struct NodeShared {
     pub(super) parked_until: AtomicU64,
     /// See [`LocalData::leads_alone`](crate::backend::LocalData::leads_alone).
     pub(super) leads_alone: AtomicBool,
+    /// See [`Replica::is_connected`].
+    pub(super) is_connected: AtomicBool,
     /// The published state contains all writes acknowledged before this time, in nanoseconds. 0 if
     /// no such time is known.
     pub(super) current_as_of: AtomicU64,
@@ -197,7 +199,7 @@ impl NodeShared {
             wake_at: AtomicU64::new(0),
             parked_until: AtomicU64::new(0),
             leads_alone: AtomicBool::new(false),
-
+            is_connected: AtomicBool::new(false),
             current_as_of: AtomicU64::new(0),
             rejected_envelopes: AtomicU64::new(0),
             deferred_tasks: DeferredTasks::default(),
@@ -337,6 +339,7 @@ impl NodeShared {
     /// Publishes the values that callers read without the driver lock.
     fn publish(&self, replica: &Replica) {
         self.leads_alone.store(replica.leads_alone(), Ordering::Release);
+        self.is_connected.store(replica.is_connected(), Ordering::Release);
         self.current_as_of.store(replica.current_as_of().nanos(), Ordering::Release);
         self.term.store(replica.term().get(), Ordering::Release);
         self.format.store(replica.format().get().into(), Ordering::Release);

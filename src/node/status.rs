@@ -6,7 +6,7 @@ use crate::backend::quota::is_at_quota;
 use crate::format::Format;
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::membership::MemberState;
-use crate::replication::{Replica, consensus};
+use crate::replication::consensus;
 use crate::sync::atomic::Ordering;
 
 use super::shared::NodeShared;
@@ -178,6 +178,8 @@ pub struct Status {
     ///
     /// This is also true while too many new values wait for a snapshot that fails or is slow.
     pub disk_full: bool,
+    /// Whether no majority has room on its disks. All members then reject writes that add data.
+    pub majority_disk_full: bool,
     /// The reason why the node has halted, if it has.
     pub halted: Option<String>,
 }
@@ -196,11 +198,11 @@ pub struct StateHash {
 
 impl Status {
     pub(super) fn new(shared: &NodeShared) -> Self {
-        let read = |replica: &Replica| {
-            let machine = replica.machine();
-            (replica.status(), machine.mvcc().stats(), machine.leases().iter().len())
+        let (replica, stats, leases) = {
+            let driver = shared.driver.lock();
+            let machine = driver.replica.machine();
+            (driver.status(), machine.mvcc().stats(), machine.leases().iter().len())
         };
-        let (replica, stats, leases) = shared.with_replica(read);
         let log = shared.log.stats();
         let dropped = replica.dropped;
         Self {
@@ -259,6 +261,7 @@ impl Status {
             dropped_overload: shared.mailbox.dropped_envelopes(),
             dropped_identities: dropped.identity,
             disk_full: replica.is_disk_full,
+            majority_disk_full: replica.is_majority_full,
             halted: shared.halted.get().map(ToString::to_string),
         }
     }

@@ -8,7 +8,7 @@
 //! | a majority has room for | what happens |
 //! |---|---|
 //! | data | it continues, also without the others |
-//! | cleanup | only writes that add no data succeed |
+//! | cleanup | only writes that add no data, or free more, succeed |
 //! | renewals | only renewals and the small internal writes of the leader's node use the reserves |
 //!
 //! A member with less room than a majority takes entries, and compacts the history, only while its
@@ -22,8 +22,9 @@ use super::consensus::Message;
 use super::context::Context;
 use super::envelope::EnvelopeBody;
 use super::io::Output;
+use crate::backend::quota::is_cleanup;
 use crate::ids::{Index, NodeId};
-use crate::state_machine::Command;
+use crate::state_machine::{Command, StateMachine};
 use crate::time::Instant;
 
 /// The largest append that may use the reserve of the log, which has up to 1 MiB.
@@ -39,10 +40,10 @@ pub enum DiskRoom {
 }
 
 impl DiskRoom {
-    pub fn allows(self, command: &Command) -> bool {
+    pub fn allows(self, command: &Command, machine: &StateMachine) -> bool {
         match self {
             Self::Renewals => matches!(command, Command::Renew { .. }),
-            Self::Cleanup => !command.adds_data(),
+            Self::Cleanup => is_cleanup(&machine.reader(), command),
             Self::Data => true,
         }
     }
@@ -80,6 +81,8 @@ pub struct DiskState {
     is_apply_overdue: bool,
     /// Since when one of these two is true.
     overdue_since: Option<Instant>,
+    /// Since when this member has left the entries to a majority with more room.
+    rejecting_since: Option<Instant>,
     /// The last report that no majority has room for data. Followers learn this from the leader.
     majority: Option<DiskReport>,
 }
@@ -126,6 +129,12 @@ impl DiskState {
     /// Returns whether the member must take no entries for now, because its disk is slow.
     pub fn is_overdue(&self) -> bool {
         self.overdue_since.is_some()
+    }
+
+    /// Returns since when, and why, the disk keeps this member from learning of new writes.
+    pub fn outage(&self) -> Option<(Instant, &'static str)> {
+        let full = self.rejecting_since.map(|since| (since, "the disk of this member is full"));
+        full.or(self.overdue_since.map(|since| (since, "the disk of this member is too slow")))
     }
 
     /// Returns whether the disk of this member has no room for data.
@@ -251,6 +260,8 @@ impl DiskState {
     /// Returns whether this leader must transfer its leadership, because a majority has more room.
     pub fn report(&mut self, cx: &mut Context, voters: &[NodeId]) -> bool {
         let own = self.own_room();
+        self.rejecting_since =
+            self.rejecting_since.or(Some(cx.now)).filter(|_| self.rejects_entries(cx));
         let body = |room| EnvelopeBody::DiskFull { allows_cleanup: room == DiskRoom::Cleanup };
         if !cx.is_leader() {
             if let Some(leader) = cx.role.leader.filter(|_| self.is_full()) {

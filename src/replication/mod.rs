@@ -406,10 +406,18 @@ impl Replica {
         self.leader_history.is_missing
     }
 
-    /// Returns since when, and why, a member without a leader has had none.
-    pub fn outage(&self) -> (Instant, String) {
+    /// Returns whether this member learns of new writes.
+    pub fn is_connected(&self) -> bool {
+        self.has_leader() && self.cx.is_open && self.disk.outage().is_none()
+    }
+
+    /// Returns since when, and why, this member is not [connected](Self::is_connected).
+    pub fn outage(&self) -> Option<(Instant, String)> {
+        if self.has_leader() && self.cx.is_open {
+            return self.disk.outage().map(|(since, reason)| (since, reason.to_owned()));
+        }
         let reason = self.obstacle().unwrap_or_else(|| "the member has no leader".to_owned());
-        (self.leader_history.last_known_at.unwrap_or(self.cx.now), reason)
+        Some((self.leader_history.last_known_at.unwrap_or(self.cx.now), reason))
     }
 
     /// Applies and publishes the committed entries of the recovered log.

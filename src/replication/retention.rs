@@ -193,7 +193,7 @@ impl Retention {
         let mut max_bytes = self.max_history_bytes(cx, mvcc);
         let halves = needs_room && cx.now.since(self.halved_at) >= cx.settings.election;
         if halves {
-            // Three quarters of this are a half.
+            // A compaction keeps three quarters of the limit, so this halves the history.
             let less = mvcc.history_bytes() / 3 * 2;
             max_bytes = max_bytes.min(less.max(cx.settings.disk_margin_bytes / 16));
             self.halved_at = cx.now;

@@ -55,7 +55,7 @@ impl Replica {
                 Some(_) if encoded_format(&payload) > Some(self.cx.format) => {}
                 // Ignore the write. This leader also reports the full disks to all members, and the
                 // member that forwarded the write then fails it.
-                Some((_, command)) if !room.allows(&command) => {}
+                Some((_, command)) if !room.allows(&command, &self.machine) => {}
                 Some((_, command)) => {
                     self.forwarded.starts_lease_ttl |= command.starts_lease_ttl();
                     self.forwarded.payloads.push(payload);
@@ -119,7 +119,8 @@ impl Replica {
         }
         if let Some((room, reason)) = self.disk.refusal(&self.cx) {
             let fits = |payload: &Bytes| {
-                decode_command(payload.clone()).is_ok_and(|(_, command)| room.allows(&command))
+                decode_command(payload.clone())
+                    .is_ok_and(|(_, command)| room.allows(&command, &self.machine))
             };
             for (owner, response) in self.writes.refuse_unsent(term.get(), reason, fits) {
                 self.complete_write(owner, response);

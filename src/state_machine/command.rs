@@ -149,8 +149,10 @@ impl_encode!(enum Command {
 const PUT_TAG: u8 = 1;
 const DELETE_TAG: u8 = 2;
 const TXN_TAG: u8 = 3;
+const TAKE_TAG: u8 = 5;
 const UNCLAIM_TAG: u8 = 6;
 const GRANT_TAG: u8 = 9;
+const REVOKE_TAG: u8 = 10;
 const RENEW_TAG: u8 = 11;
 const RAISE_FORMAT_TAG: u8 = 14;
 const CHANGE_MEMBERS_TAG: u8 = 15;
@@ -363,9 +365,12 @@ impl Command {
         }
     }
 
-    /// Returns whether a payload is a deletion or the return of a claim, which can visit many keys.
+    /// Returns whether a payload other than a transaction can visit many keys.
     pub fn encoded_may_scan(payload: &[u8]) -> bool {
-        matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(DELETE_TAG | UNCLAIM_TAG)))
+        matches!(
+            payload.get(COMMAND_HEADER_BYTES),
+            Some(&(DELETE_TAG | TAKE_TAG | UNCLAIM_TAG | REVOKE_TAG))
+        )
     }
 
     /// Returns the key of an encoded put, if it is shorter than 128 bytes. Checks nothing else.
@@ -470,6 +475,11 @@ pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction),
 /// The restriction may have up to [`MAX_ITEMS`] attributes and ranges, which limits its memory.
 pub fn decode_request(body: Bytes) -> Result<(Command, Restriction), Malformed> {
     decode_body(body, MAX_ITEMS)
+}
+
+/// Decodes a copy of a payload from [`Command::encode`], whose header is not set yet.
+pub fn decode_unstamped(payload: &[u8]) -> Option<Command> {
+    Some(decode_request(Bytes::copy_from_slice(payload.get(COMMAND_HEADER_BYTES..)?)).ok()?.0)
 }
 
 /// Decodes a command, and a restriction with up to `max_items` attributes and ranges.

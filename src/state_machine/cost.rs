@@ -3,16 +3,16 @@
 //! A short command can copy large values or examine many keys. The estimate uses the state of one
 //! member, so it decides only when a write is proposed, and never its result.
 
-use bytes::Bytes;
-
-use super::queue::claim_range;
+use super::queue::{MAX_EXAMINED, claim_range};
 use super::txn::{CompareCondition, CompareTarget, OpCommand, PutCommand, TxnCommand};
 use super::unfinished::LOOKUP_COST;
-use super::{COMMAND_HEADER_BYTES, Command, KEYS_PER_CHANGE, MAX_CHANGES, decode_request};
+use super::{Command, KEYS_PER_CHANGE, MAX_CHANGES, StateMachine, decode_unstamped};
 use crate::mvcc::{KeyRange, Mvcc};
 
-/// The cost of examining one key. Changing it costs [`KEYS_PER_CHANGE`] times as much.
+/// The costs of examining one key, of changing it, and of finding the claim of an item.
 const KEY_COST: usize = 50;
+const CHANGE_COST: usize = KEY_COST * KEYS_PER_CHANGE;
+const CLAIM_COST: usize = KEY_COST * LOOKUP_COST;
 
 /// The cost of the work of one log entry: about 4 MB. A command that costs more is *large*.
 pub const STEP_COST: usize = MAX_CHANGES * KEYS_PER_CHANGE * KEY_COST;
@@ -23,24 +23,27 @@ const UNKNOWN_COST: usize = 64 << 10;
 /// Comparing this many bytes costs as much as copying one.
 const COMPARED_BYTES_PER_COST: usize = 20;
 
-/// Returns the cost of a payload from [`Command::encode`], if it were applied to `mvcc` now.
-pub fn write_cost(payload: &[u8], mvcc: &Mvcc) -> usize {
+/// Returns the cost of a payload from [`Command::encode`], if `machine` applied it now.
+pub fn write_cost(payload: &[u8], machine: &StateMachine) -> usize {
     if !Command::encoded_may_need_values(payload) && !Command::encoded_may_scan(payload) {
         return payload.len();
     }
-    let work = match decode_request(Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..])) {
-        Ok((Command::Put(put), _)) => put_cost(&put, mvcc),
-        Ok((Command::Delete(delete), _)) => range_cost(&delete.range, CHANGE_COST, mvcc),
-        Ok((Command::Txn(txn), _)) => txn_cost(&txn, mvcc),
-        Ok((Command::Unclaim(unclaim), _)) => {
-            mvcc.count_newest(&claim_range(&unclaim.queue)).saturating_mul(LOOKUP_COST * KEY_COST)
+    let mvcc = machine.mvcc();
+    let claims = |queue: &[u8]| mvcc.count_newest(&claim_range(queue));
+    let work = match decode_unstamped(payload) {
+        Some(Command::Put(put)) => put_cost(&put, mvcc),
+        Some(Command::Delete(delete)) => range_cost(&delete.range, CHANGE_COST, mvcc),
+        Some(Command::Txn(txn)) => txn_cost(&txn, mvcc),
+        Some(Command::Take(take)) => claims(&take.queue).min(2 * MAX_EXAMINED) * CLAIM_COST,
+        Some(Command::Unclaim(unclaim)) => claims(&unclaim.queue).saturating_mul(CLAIM_COST),
+        Some(Command::Revoke { lease, .. }) => {
+            let keys = machine.leases().get(lease).map_or(0, |lease| lease.keys().len());
+            keys.saturating_mul(CHANGE_COST)
         }
         _ => 0,
     };
     work.saturating_add(payload.len())
 }
-
-const CHANGE_COST: usize = KEY_COST * KEYS_PER_CHANGE;
 
 /// Returns the cost of the conditions, and of the more expensive branch.
 ///
@@ -64,6 +67,8 @@ fn put_cost(put: &PutCommand, mvcc: &Mvcc) -> usize {
 
 fn compare_cost(compare: &CompareCondition, mvcc: &Mvcc) -> usize {
     match (&compare.target, compare.range.single()) {
+        // Only the first attribute of the range is compared.
+        (CompareTarget::Attribute(_), _) => KEY_COST,
         (CompareTarget::Value(_), Some(key)) => value_len(key, mvcc) / COMPARED_BYTES_PER_COST,
         (CompareTarget::Value(_), None) => range_cost(&compare.range, UNKNOWN_COST, mvcc),
         _ => range_cost(&compare.range, KEY_COST, mvcc),

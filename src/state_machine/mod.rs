@@ -99,7 +99,7 @@ pub use client_origins::{CLIENT_WINDOW, ClientWrite, MAX_ORIGINS};
 pub use command::set_origin;
 pub use command::{
     COMMAND_HEADER_BYTES, Command, MAX_RENEWALS, Origin, decode_command, decode_proposal,
-    decode_request, encoded_format, encoded_raise, encoded_sequence, set_header,
+    decode_request, decode_unstamped, encoded_format, encoded_raise, encoded_sequence, set_header,
 };
 pub use command_response::{CommandResponse, Rejection};
 pub use cost::{STEP_COST, write_cost};

@@ -84,7 +84,7 @@ impl Restriction {
         examined: &mut usize,
     ) -> Result<(), Rejection> {
         let released = self.client.as_ref().and_then(|_| command.released_lease());
-        // The member has not checked the access for a release.
+        // A release skips the check of the access, so check the owner of the lease here.
         if let Some(id) = released
             && state.leases.get(id).is_some_and(|lease| !self.sees(lease))
         {

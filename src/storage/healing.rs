@@ -59,6 +59,11 @@ impl LockedDirs {
     /// Renames all data, which is that of `cluster`. The directories then count as empty.
     pub fn set_aside(&self, cluster: ClusterId) -> Result<()> {
         self.snapshots.history().close_files();
+        // A second attempt must not remove what the first one has set aside.
+        self.finish_setting_aside()?;
+        if matches!(self.identity(), Ok(None)) {
+            return Ok(());
+        }
         let suffix = aside_suffix(&cluster.to_string());
         for dir in self.directories() {
             self.remove_where(dir, |name| name.ends_with(&suffix))?;

@@ -342,6 +342,11 @@ fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
         let guard = client.lock("rw/l").acquire(&session).wait().unwrap();
         let dropped = client.election("rw/e").campaign(&session, "v").wait().unwrap();
         let claim = client.queue("rw/q").claim(&session).wait().unwrap();
+        let permit = client.semaphore("rw/s", 2).acquire(&session).wait().unwrap();
+        let reader = client.rw_lock("rw/r").read(&session).wait().unwrap();
+        let cache = client.cache("rw/k").wait().unwrap();
+        // Another party attaches a key, which the client could never read.
+        cluster.store_at(0).put("no/theirs", "").lease(session.lease()).wait().unwrap();
         set_access(lost);
         cluster.wait_until("the new access", || client.get("rw/k").wait().is_err());
 
@@ -349,10 +354,12 @@ fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
         let attached = attached.when(Compare::create_revision("rw/data").equals(data.revision));
         assert_denied(attempts![attached.then(Op::delete("rw/data"))], "not a lock");
         assert!(guard.release().wait().unwrap());
-        drop((dropped, claim));
+        drop((dropped, claim, permit, reader));
+        cluster.wait_until("the end of the cache", || cache.len().is_err());
+        assert!(cache.stale_since().is_some());
         cluster.wait_until("only the data is left", || count() == before + 1);
         session.close().wait().unwrap();
-        assert_eq!(count(), before);
+        assert_eq!((count(), value(&cluster.store_at(0), "no/theirs")), (before, None));
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Instant;
 use futures_executor::block_on;
 use parking_lot::Mutex;
 use quorate::client::{ClientServer, ConnectionState, Link, LocalConnector, connect};
+use quorate::internals::disk::MemoryDisk;
 use quorate::{Access, Error, LocalCluster, Store};
 
 use super::closing::begin;
@@ -84,4 +85,23 @@ fn a_cache_without_a_quorum_keeps_its_data_and_tells_since_when() {
     }
     cluster.start(1).wait().unwrap();
     cluster.wait_until("the return", || caches.iter().all(|it| it.stale_since().is_none()));
+}
+
+#[test]
+fn a_cache_is_stale_while_the_disk_of_its_member_takes_no_entries() {
+    let disks = [(); 3].map(|()| MemoryDisk::new());
+    let full = disks[2].clone();
+    let cluster = open_with(3, move |member, config| {
+        config.vfs(Arc::new(disks[member].clone())).segment_bytes(64 << 10)
+    });
+    let (store, cache) = (cluster.store_at(2), cluster.store_at(2).cache("k").wait().unwrap());
+    full.set_capacity(Some(0));
+    cluster.wait_until("the outage", || {
+        drop(cluster.store_at(0).put("k", vec![7; 10_000]).wait());
+        matches!(store.connection_state(),
+            ConnectionState::Reconnecting { reason, .. } if reason.contains("is full"))
+            && cache.stale_since().is_some()
+    });
+    full.set_capacity(None);
+    cluster.wait_until("the return", || cache.stale_since().is_none());
 }

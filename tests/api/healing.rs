@@ -191,9 +191,14 @@ fn a_member_without_room_beside_its_old_files_names_them_and_waits() {
     }
     cluster.stop(2).wait().unwrap();
     disk.edit(&cluster.dir(2).join("identity"), |bytes| bytes[20] ^= 1).unwrap();
-    disk.set_capacity(Some(disk.used() + 2_000_000));
+    let used = disk.used();
+    disk.set_capacity(Some(0));
     start().wait().unwrap();
+    wait_for_obstacle(&cluster, 2, "cannot create its files");
+    disk.set_capacity(Some(used + 1));
+    wait_for_obstacle(&cluster, 2, "the files of a former member take");
 
+    disk.set_capacity(Some(used + 2_000_000));
     let obstacle = wait_for_obstacle(&cluster, 2, "cannot store its snapshot");
     for text in [&cluster.dir(2).display().to_string(), "needs about 400", "*.aside-*"] {
         assert!(obstacle.contains(text), "{obstacle}");

@@ -235,14 +235,14 @@ impl Cache {
         self.read_current(CacheState::revision)
     }
 
-    /// Returns since when the cache has learned of no changes, or `None` if it learns of them.
+    /// Returns when the cache became stale, or `None` if it learns of all changes.
     ///
     /// Without [contact](Store::connection_state) to the cluster, the cache keeps returning the
     /// last state that it knows. Check this if that state may be too old to use.
     pub fn stale_since(&self) -> Option<std::time::Instant> {
         self.outage_since().or_else(|| {
-            let since = self.read_current(CacheState::relisting_since).ok()??;
-            Some(self.shared.store.system_time(since))
+            let is_stale = self.read_current(|state| state.is_relisting).unwrap_or(true);
+            is_stale.then(|| self.shared.store.system_time(self.shared.state.lock().watched_at))
         })
     }
 

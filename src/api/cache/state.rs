@@ -23,8 +23,10 @@ pub(super) struct CacheState {
     revision: Revision,
     /// The revision of the last change. For one that `replace` found, the revision of its read.
     last_change: Revision,
-    /// When the watcher last had no further events, and whether it has ended since then.
-    watched_at: (Instant, bool),
+    /// When the watcher last had no further events.
+    pub(super) watched_at: Instant,
+    /// Whether the watcher has ended since then, and the cache lists its range again.
+    pub(super) is_relisting: bool,
     pub(super) callback_queue: CallbackQueue,
 }
 
@@ -70,19 +72,14 @@ impl CacheState {
             kvs,
             revision: header.revision,
             last_change: header.revision,
-            watched_at: (now, false),
+            watched_at: now,
+            is_relisting: false,
             callback_queue: CallbackQueue::default(),
         }
     }
 
     pub(super) fn revision(&self) -> Revision {
         self.revision
-    }
-
-    /// While the cache lists its range again, returns when it last learned of changes.
-    pub(super) fn relisting_since(&self) -> Option<Instant> {
-        let (at, has_ended) = self.watched_at;
-        has_ended.then_some(at)
     }
 
     pub(super) fn last_change(&self) -> Revision {
@@ -114,14 +111,14 @@ impl CacheState {
 
     /// Applies all available changes. `waker` is woken when there are more.
     pub(super) fn read_watcher(&mut self, waker: &Waker, now: Instant) -> Result<()> {
-        self.watched_at = loop {
+        (self.watched_at, self.is_relisting) = loop {
             match self.watcher.pull_matched(Some(waker)) {
                 Ok(Some(batch)) => batch.into_iter().for_each(|event| self.apply(&event)),
                 Ok(None) => break (now, false),
                 Err(end) if !can_relist(&end) => return Err(end.into()),
                 Err(_) => match self.watcher.poll_relist(Some(waker))? {
                     Poll::Ready((revision, current)) => self.replace(revision, current),
-                    Poll::Pending => break (self.watched_at.0, true),
+                    Poll::Pending => break (self.watched_at, true),
                 },
             }
         };

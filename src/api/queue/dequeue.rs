@@ -45,7 +45,8 @@ impl<'a> PendingDequeue<'a> {
             Self { queue, id: id.clone(), is_adopted: false, is_batched: backend.is_busy() };
         let mode = if pending.is_batched { SubmitMode::Batched } else { SubmitMode::Async };
         let timeout = backend.limits().request_timeout;
-        let (submission, receiver) = Submission::new(Request::Write(payload), timeout);
+        let (mut submission, receiver) = Submission::new(Request::Write(payload), timeout);
+        submission.share = queue.store.scope().share();
         match backend.submit(submission, mode) {
             Ok(()) => on_delivery(receiver.into_future(), move |result| {
                 let result = result.unwrap_or_else(|RecvError| {

@@ -48,8 +48,9 @@ pub struct LogStorage {
     margin_bytes: u64,
     /// The bytes of the log since the free space was measured.
     unmeasured_bytes: u64,
-    /// The free space at the last measurement, and whether the replica knows it.
-    free_bytes: (u64, bool),
+    /// The free space at the last measurement, and at the last report to the replica.
+    free_bytes: u64,
+    reported_bytes: u64,
     _lock: Arc<DirLock>,
 }
 
@@ -66,7 +67,8 @@ pub(super) fn disk_io(
         staging: Staging::default(),
         margin_bytes: config.disk_margin_bytes(),
         unmeasured_bytes: u64::MAX,
-        free_bytes: (u64::MAX, true),
+        free_bytes: u64::MAX,
+        reported_bytes: u64::MAX,
         _lock: Arc::clone(&dirs.lock),
     };
     let worker = SnapshotWorker::new(Arc::clone(&log.wal), Arc::clone(&log.staging), dirs, config);
@@ -137,15 +139,14 @@ impl LogStorage {
 
     fn measure_space(&mut self, wal: &mut Wal) {
         let of_log = wal.measure_space(AMPLE_MARGINS * self.margin_bytes);
-        let (free, (last, is_known)) =
-            (of_log.min(self.snapshots.history().free_bytes()), self.free_bytes);
-        (self.free_bytes, self.unmeasured_bytes) = ((free, is_known && free == last), 0);
+        self.free_bytes = of_log.min(self.snapshots.history().free_bytes());
+        self.unmeasured_bytes = 0;
     }
 
     /// Returns the report for the replica if the free space has changed since the last call.
     pub fn take_space_report(&mut self) -> Option<Input> {
-        let (free, is_known) = &mut self.free_bytes;
-        (!std::mem::replace(is_known, true)).then_some(Input::FreeBytes(*free))
+        let reported = std::mem::replace(&mut self.reported_bytes, self.free_bytes);
+        (reported != self.free_bytes).then_some(Input::FreeBytes(self.free_bytes))
     }
 
     /// Releases the log segments up to the index `release`, and prepares the next write.

@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use crate::agent::Timers;
 use crate::application_code::contain_panics;
-use crate::backend::{Lookup, Request};
+use crate::backend::{Limits, Lookup, Request};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
 use crate::managed_lease::{LeaseState, ManagedLease};
 use crate::mvcc::MissingValues;
-use crate::replication::Replica;
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::BoundedSize;
 use crate::replication::io::{Input, Output, RequestId, Response};
 use crate::replication::members::{FoundRequest, MemberInput};
+use crate::replication::{Replica, ReplicaStatus};
 use crate::state_machine::{
     Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange,
 };
@@ -75,9 +75,9 @@ pub struct Responses {
 }
 
 impl Driver {
-    pub fn new(replica: Replica) -> Self {
+    pub fn new(replica: Replica, limits: Limits) -> Self {
         Self {
-            write_queue: WriteQueue::new(replica.settings().quota_bytes),
+            write_queue: WriteQueue::new(limits),
             replica,
             pending_requests: Vec::new(),
             free_slots: Vec::new(),
@@ -118,7 +118,7 @@ impl Driver {
         }
         self.batch.envelopes.shrink_to(KEPT_ENVELOPES);
         self.write_queue.expire(now, &self.replica);
-        while let Some(request) = self.next_request(now, mailbox) {
+        while let Some(request) = self.next_request(now) {
             if let Some(input) = self.register_request(request, mailbox) {
                 self.replica.handle(now, input)?;
             }
@@ -152,11 +152,19 @@ impl Driver {
     }
 
     /// Returns the next request for the replica. A write may have to wait for its turn.
-    fn next_request(&mut self, now: Instant, mailbox: &Mailbox) -> Option<PendingRequest> {
+    fn next_request(&mut self, now: Instant) -> Option<PendingRequest> {
         let (queue, machine) = (&mut self.write_queue, self.replica.machine());
         let mut arrived = std::iter::from_fn(|| self.batch.requests.pop_front());
-        let admitted = arrived.find_map(|it| queue.admit(it, machine, mailbox.limits()));
-        admitted.or_else(|| queue.pop(now, &self.replica))
+        let admitted = arrived.find_map(|it| queue.admit(it, machine));
+        admitted.or_else(|| queue.pop(now, machine))
+    }
+
+    /// Returns the status of the replica. Its counts include the writes that wait for their turn.
+    pub fn status(&self) -> ReplicaStatus {
+        let mut status = self.replica.status();
+        status.pending_writes += self.write_queue.len();
+        status.failed_writes += self.write_queue.expired;
+        status
     }
 
     /// Returns the time at which the next iteration must run at the latest.

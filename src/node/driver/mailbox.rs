@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::write_queue::SMALL_WRITE_BYTES;
+use super::write_queue::{SMALL_WRITE_BYTES, is_release};
 use crate::backend::{Lookup, Request, ResponseSender, Submission};
 use crate::error::{Error, ErrorKind, Result};
 use crate::replication::envelope::Envelope;
@@ -155,12 +155,14 @@ impl Mailbox {
             request,
             Request::EndSessions | Request::Leave | Request::Values { is_limited: false, .. }
         );
-        let is_renewal = match &request {
-            Request::Write(payload) => Command::encoded_is_renewal(payload),
+        let has_reserve = || match &request {
+            Request::Write(payload) => Command::encoded_is_renewal(payload) || is_release(&request),
             request => matches!(request, Request::KeepAlive(_)),
         };
-        let limit = if is_renewal { self.max_requests() } else { max_requests };
-        if pending >= limit && is_limited {
+        if is_limited
+            && pending >= max_requests
+            && (pending >= self.max_requests() || !has_reserve())
+        {
             let text = format!(
                 "too many pending requests: {pending} (max_pending_requests is {max_requests})"
             );
@@ -188,10 +190,6 @@ impl Mailbox {
         });
         self.has_input.store(true, Ordering::Release);
         Ok(())
-    }
-
-    pub fn limits(&self) -> &MailboxLimits {
-        &self.limits
     }
 
     /// Rejects further writes and linearizable reads, so that the pending ones come to an end.
@@ -296,7 +294,7 @@ impl Mailbox {
         self.limits.max_requests
     }
 
-    /// Returns the limit of the pending requests, with the reserve for the renewals of clients.
+    /// Returns the limit of the pending requests, with the reserve for renewals and releases.
     pub(super) fn max_requests(&self) -> usize {
         self.limits.max_requests + self.limits.max_requests / RESERVE_DIVISOR
     }

@@ -25,6 +25,7 @@
 mod directory;
 mod disk_io;
 mod event_loop;
+mod fair_queue;
 mod mailbox;
 mod open;
 mod recovery;

@@ -114,7 +114,7 @@ pub fn open(
             max_request_bytes: config.max_pending_bytes,
             max_envelope_bytes: config.max_received_bytes(),
         }),
-        driver: Driver::new(replica),
+        driver: Driver::new(replica, limits(config)),
         log,
         worker,
         snapshots,

@@ -159,10 +159,19 @@ impl SnapshotWorker {
         };
         let mut wal = self.wal.lock();
         drop((wal.take(), self.staging.lock().take(), self.catch_up.take()));
-        let (new, created) =
-            create_member(&self.dirs, &self.name, plan, state.as_ref(), self.value_budget)?;
-        *wal = Some(new);
-        Ok(MemberInput::Created(Ok(Box::new(created))).into())
+        // Another attempt would set complete new files aside, in place of the former member's.
+        let owner = || Some(self.dirs.identity().ok()??.owner.incarnation);
+        let is_complete = || owner() == Some(plan.identity.incarnation);
+        match create_member(&self.dirs, &self.name, plan, state.as_ref(), self.value_budget) {
+            Ok((new, created)) => {
+                *wal = Some(new);
+                Ok(MemberInput::Created(Ok(Box::new(created))).into())
+            }
+            Err(error) if error.is_disk_full() && state.is_none() && !is_complete() => {
+                Ok(MemberInput::NoRoom(format!("{error}{}", self.set_aside_advice())).into())
+            }
+            Err(error) => Err(error),
+        }
     }
 
     fn take_snapshot(
@@ -290,18 +299,23 @@ impl SnapshotWorker {
     fn receive_failed(&self, error: &Error, hash: u64) -> Input {
         let mut reason = error.to_string();
         if error.is_disk_full() {
-            let (needed, (files, bytes)) = (self.received_bytes, self.dirs.set_aside_files());
-            reason += &format!(": the snapshot needs about {needed} bytes on this disk");
-            if !files.is_empty() {
-                // The node never deletes them, because they may be the last good copy.
-                reason += &format!(
-                    "; the files of a former member take {bytes} bytes: if the cluster has all its \
-                     data, delete {}",
-                    files.join(" and ")
-                );
-            }
+            let (needed, advice) = (self.received_bytes, self.set_aside_advice());
+            reason += &format!(": the snapshot needs about {needed} bytes on this disk{advice}");
         }
         Input::SnapshotFailed { received: Some(hash), reason }
+    }
+
+    /// Names the files that were set aside. They may be the last good copy, so a person decides.
+    fn set_aside_advice(&self) -> String {
+        let (files, bytes) = self.dirs.set_aside_files();
+        if files.is_empty() {
+            return String::new();
+        }
+        format!(
+            "; the files of a former member take {bytes} bytes: if the cluster has all its data, \
+             delete {}",
+            files.join(" and ")
+        )
     }
 
     /// Restores the received state, and replaces the staged file by one that lists the own files.

@@ -28,7 +28,7 @@ const FIRST_PAUSE_DIVISOR: u32 = 32;
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
 /// After a member without a quorum, a client leaves others sooner for this many election timeouts.
-const HURRY_TIMEOUTS: u32 = 3;
+const FAST_FAILOVER_TIMEOUTS: u32 = 3;
 
 pub(super) struct ClientConnection {
     link: Option<CurrentLink>,
@@ -42,7 +42,7 @@ pub(super) struct ClientConnection {
     /// When a member was last known to be current.
     confirmed_at: Instant,
     /// Until then, the client leaves a member that is not current by its second ping.
-    hurries_until: Instant,
+    fast_failover_until: Instant,
     failures: RecentFailures,
     pub(super) outage: Option<ClientOutage>,
 }
@@ -88,7 +88,7 @@ impl ClientConnection {
             attempts: 0,
             open_at: now,
             confirmed_at: now,
-            hurries_until: now,
+            fast_failover_until: now,
             failures: RecentFailures::default(),
             outage: Some(ClientOutage::new(now)),
         }
@@ -185,21 +185,22 @@ impl ClientConnection {
         cx.obstacle = (!has_leader).then(|| "the member has no leader".to_owned());
         if is_current {
             (link.trusted_at, self.confirmed_at, self.attempts) = (cx.now, cx.now, 0);
-            self.hurries_until = cx.now;
+            self.fast_failover_until = cx.now;
             self.outage.take().into_iter().for_each(|outage| outage.end(cx));
         }
         if !has_leader {
             self.outage.get_or_insert(ClientOutage::new(link.trusted_at));
         }
         let timeout = cx.limits.election_timeout;
-        let must_leave = if cx.now < self.hurries_until {
+        let must_leave = if cx.now < self.fast_failover_until {
             !has_leader || cx.now.since(link.trusted_at) >= timeout / 2
         } else {
             cx.now.since(link.trusted_at) >= timeout.saturating_mul(2)
         };
         if must_leave {
             if self.attempts == 0 {
-                self.hurries_until = cx.now.after(timeout.saturating_mul(HURRY_TIMEOUTS));
+                self.fast_failover_until =
+                    cx.now.after(timeout.saturating_mul(FAST_FAILOVER_TIMEOUTS));
             }
             let number = link.number;
             self.fail(cx, number, LinkFailure::temporary(UNCONFIRMED));

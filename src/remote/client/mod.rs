@@ -256,9 +256,9 @@ impl LinkEnd for ClientLink {
         self.client.update(|state| state.receive(self.number, frames));
         if let Err(cause) = decoded.and(self.stream.check()) {
             self.stream = LinkStream::default();
-            self.fail(LinkFailure::temporary(format!(
-                "the peer is not a member, or uses another protocol version: {cause}"
-            )));
+            let reason =
+                format!("the peer is not a member, or uses another protocol version: {cause}");
+            self.fail(LinkFailure { reason, is_refusal: true });
         }
     }
 

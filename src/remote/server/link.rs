@@ -36,7 +36,7 @@ const MAX_REQUESTS: usize = 4 * MAX_READS;
 const ASSURED_REQUESTS: usize = 2;
 
 /// At this size of the pending renewals, the link processes no further ones.
-const MAX_RENEWAL_BYTES: usize = 256 << 10;
+const MAX_URGENT_BYTES: usize = 256 << 10;
 
 /// What the link reads ahead in addition to its largest frame: the window, and some renewals.
 const INPUT_BYTES: usize = MAX_WINDOW_BYTES + (64 << 10);
@@ -115,7 +115,7 @@ impl MemberLink {
             && self.stream.has_frame(lane)
             && (is_urgent || self.stream.has_room())
             && tasks.len() + completed < MAX_REQUESTS
-            && tasks.bytes() < if is_urgent { MAX_RENEWAL_BYTES } else { 3 * MAX_FLIGHT_BYTES }
+            && tasks.bytes() < if is_urgent { MAX_URGENT_BYTES } else { 3 * MAX_FLIGHT_BYTES }
             && (tasks.len() < ASSURED_REQUESTS || !self.is_node_busy(lane))
     }
 
@@ -345,19 +345,29 @@ impl MemberLink {
         let Some(number) = self.ping.take().or(is_arriving.then_some(0)) else { return };
         self.ponged_at = now;
         server.reservations.expire(now);
-        let local = server.backend.local().expect("a node serves clients");
-        let is_current_within = |age| local.leads_alone() || local.is_current_within(age);
-        let since = Instant::from_nanos(server.confirming_since.load(Ordering::Relaxed));
-        if !is_current_within(timeout / 4) && now.since(since) >= timeout / 4 {
-            server.confirming_since.store(now.nanos(), Ordering::Relaxed);
-            drop(server.store.start(Request::Read, timeout));
-        }
+        self.confirm_state();
         let watches = server.backend.watches();
         let matched = if self.watchers.bytes() > 0 { watches.catch_up() } else { Revision::new(0) };
         let watched = if self.watchers.are_idle(matched) { matched } else { Revision::new(0) };
-        let (is_current, has_leader) = (is_current_within(timeout), watches.has_leader());
+        let (is_current, has_leader) = (self.is_current_within(timeout), watches.has_leader());
         let clients = server.links.load(Ordering::Relaxed);
         self.send(MemberMessage::Pong { number, is_current, has_leader, watched, clients });
+    }
+
+    fn is_current_within(&self, age: Duration) -> bool {
+        let local = self.client.server.backend.local().expect("a node serves clients");
+        local.leads_alone() || local.is_current_within(age)
+    }
+
+    /// Lets a quorum confirm the state of this member for the next pong, unless it just has.
+    fn confirm_state(&self) {
+        let (server, timeout) = (&self.client.server, self.limits.election_timeout);
+        let now = server.store.now();
+        let since = Instant::from_nanos(server.confirming_since.load(Ordering::Relaxed));
+        if now.since(since) >= timeout / 4 && !self.is_current_within(timeout / 4) {
+            server.confirming_since.store(now.nanos(), Ordering::Relaxed);
+            drop(server.store.start(Request::Read, timeout));
+        }
     }
 
     fn send(&mut self, message: MemberMessage) {
@@ -424,6 +434,9 @@ impl LinkEnd for MemberLink {
         self.poll_renewals();
         if has_room {
             self.poll_bulk();
+        } else {
+            // On a slow link, seconds can pass between two pongs.
+            self.confirm_state();
         }
         let output = self.stream.take_output(self.client.store.now(), self.election_timeout());
         let has_ended = matches!(self.stage, LinkStage::Ended) && self.stream.unsent_bytes() == 0;

@@ -19,6 +19,7 @@ use crate::ids::ClusterId;
 use crate::membership::ClusterView;
 use crate::state_machine::{Genesis, StateMachine};
 use crate::sync::atomic::{Ordering, fence};
+use crate::time::Instant;
 
 /// The member for which the disk creates a directory.
 #[derive(Clone, Debug)]
@@ -58,7 +59,10 @@ pub(super) struct PendingCreation {
     request_id: Option<RequestId>,
     /// The stage to which the node returns if the backup cannot be read.
     previous: AdmissionStage,
-    is_started: bool,
+    /// When to ask the disk. `None` while it works.
+    due_at: Option<Instant>,
+    /// Why the last attempt has failed.
+    pub(super) failure: Option<String>,
 }
 
 impl Replica {
@@ -99,19 +103,27 @@ impl Replica {
         };
         self.consensus.step_down();
         let plan = MemberPlan { old_files, ..plan };
+        let (due_at, failure) = (Some(self.cx.now), None);
         self.search.creation =
-            Some(PendingCreation { plan, view, request_id, previous, is_started: false });
+            Some(PendingCreation { plan, view, request_id, previous, due_at, failure });
     }
 
     /// Lets the disk create the directory, once the old log has no pending write.
     pub(super) fn advance_creation(&mut self) {
-        if let Some(creation) = self.search.creation.as_mut().filter(|it| !it.is_started)
+        if let Some(creation) = self.search.creation.as_mut()
+            && creation.due_at.is_some_and(|at| at <= self.cx.now)
             && self.effects.is_empty()
             && self.consensus.is_idle()
         {
-            creation.is_started = true;
+            creation.due_at = None;
             self.cx.push(Output::CreateMember(Box::new(creation.plan.clone())));
         }
+    }
+
+    pub(super) fn on_no_room(&mut self, reason: String) {
+        let creation = self.search.creation.as_mut().expect("a member was being created");
+        creation.due_at = Some(self.cx.now.after(self.cx.settings.election));
+        creation.failure = Some(reason);
     }
 
     pub(super) fn on_created(&mut self, result: Result<Box<CreatedMember>>) -> Result<()> {

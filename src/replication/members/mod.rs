@@ -100,6 +100,7 @@ impl Replica {
             MemberInput::Search(input) => self.on_search_input(input),
             MemberInput::Found(request) => self.start_founding(request),
             MemberInput::Created(result) => return self.on_created(result),
+            MemberInput::NoRoom(reason) => self.on_no_room(reason),
             MemberInput::Marked => self.admission.is_marking = false,
         }
         Ok(())
@@ -114,6 +115,8 @@ pub enum MemberInput {
     Found(FoundRequest),
     /// The result of a `CreateMember`. After an error, no file has changed.
     Created(Result<Box<CreatedMember>>),
+    /// The disk had no room for a member that joins. The `CreateMember` can be repeated.
+    NoRoom(String),
     /// The mark of a `MarkOutdated` or a `MarkDiverged` is durable, or the disk could not store it.
     Marked,
 }

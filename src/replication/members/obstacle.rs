@@ -39,7 +39,11 @@ impl Replica {
     /// Returns why this node takes no part in a cluster, and what to do, if that is so.
     pub(in crate::replication) fn obstacle(&self) -> Option<String> {
         match (&self.admission.stage, self.member_state()) {
-            (AdmissionStage::Halted(_) | AdmissionStage::Creating, _) => None,
+            (AdmissionStage::Halted(_), _) => None,
+            (AdmissionStage::Creating, _) => {
+                let failure = self.search.creation.as_ref()?.failure.as_ref()?;
+                Some(format!("this node has joined, but cannot create its files: {failure}"))
+            }
             (AdmissionStage::Searching(SearchCause::Empty), _) => Some(self.search_obstacle()),
             (AdmissionStage::Searching(cause), _) => Some(format!(
                 "this node needs a new id, because {cause}: {}",

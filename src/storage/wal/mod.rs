@@ -99,7 +99,7 @@ pub(super) use verify::{find_owner, verify_sectors};
 pub(super) const MAX_SPARES: usize = 2;
 
 /// The size at which a segment is full on a disk with little space.
-const FRUGAL_SEGMENT_BYTES: u64 = 4 << 20;
+const LOW_SPACE_SEGMENT_BYTES: u64 = 4 << 20;
 
 /// The log start, the hard state and the last entry of a log.
 #[derive(Clone, Debug)]
@@ -153,7 +153,7 @@ pub struct Wal {
     /// The state that includes the records that are not synced yet.
     pending: WalState,
     /// Whether the disk has little space. The log then has short segments, and no spare files.
-    is_frugal: bool,
+    is_low_on_space: bool,
     syncs: u64,
     rotations: u64,
     reused_files: u64,
@@ -227,7 +227,7 @@ impl Wal {
             spares,
             synced: state,
             pending,
-            is_frugal: false,
+            is_low_on_space: false,
             syncs: 0,
             rotations: 0,
             reused_files: 0,
@@ -297,7 +297,7 @@ impl Wal {
             }
             let mut room = wal.current.allocate(bytes)?;
             // The spare files only make the log faster, so they give way on a full disk.
-            while (room != LogRoom::Enough || wal.is_frugal)
+            while (room != LogRoom::Enough || wal.is_low_on_space)
                 && let Some(spare) = wal.spares.pop()
             {
                 let removed = wal.config.vfs.remove(&spare.path);
@@ -333,7 +333,7 @@ impl Wal {
     /// Returns the free space of the disk, and makes the log frugal if that is below `ample_bytes`.
     pub fn measure_space(&mut self, ample_bytes: u64) -> u64 {
         let free = free_bytes(&*self.config.vfs, &self.config.dir);
-        self.is_frugal = free < ample_bytes;
+        self.is_low_on_space = free < ample_bytes;
         free
     }
 
@@ -352,7 +352,7 @@ impl Wal {
     /// Turns a released segment into a spare file, or removes it.
     fn recycle(&mut self, released: &ClosedSegment) -> Result<()> {
         let (vfs, path) = (&*self.config.vfs, &released.path);
-        if self.spares.len() < MAX_SPARES && !self.is_frugal {
+        if self.spares.len() < MAX_SPARES && !self.is_low_on_space {
             let spare = path.with_extension("spare");
             vfs.rename(path, &spare).map_err(io_context("rename", path))?;
             self.spares.push(SpareFile { path: spare, file_id: released.header.file_id });
@@ -380,7 +380,7 @@ impl Wal {
     /// is no room for the next segment, the log continues in the current one.
     fn rotate_if_full(&mut self) -> Result<bool> {
         if self.next.is_none() {
-            let max_bytes = if self.is_frugal { FRUGAL_SEGMENT_BYTES } else { u64::MAX };
+            let max_bytes = if self.is_low_on_space { LOW_SPACE_SEGMENT_BYTES } else { u64::MAX };
             let max_bytes = max_bytes.min(self.config.segment_bytes);
             if self.current.position() < max_bytes || !self.is_synced() {
                 return Ok(true);

@@ -22,9 +22,10 @@ pub async fn alarms(node: &Node) -> quorate::Result<Vec<NodeId>> {
     Ok(members_of(node.store().attributes().list_local(PREFIX).await?.iter().map(|it| &it.0)))
 }
 
-/// Adds this member to a list of alarms while its disk is full. That alarm ends by itself.
+/// Adds this member to a list of alarms while full disks make it reject data.
 pub(super) fn with_full_disk(mut members: Vec<NodeId>, node: &quorate::Status) -> Vec<NodeId> {
-    members.extend(Some(node.id).filter(|id| node.disk_full && !members.contains(id)));
+    let is_full = node.disk_full || node.majority_disk_full;
+    members.extend(Some(node.id).filter(|id| is_full && !members.contains(id)));
     members
 }
 

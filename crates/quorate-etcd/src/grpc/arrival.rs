@@ -17,8 +17,11 @@ use tonic::Status;
 use super::budget::{ClientConnection, MAX_EXEMPT_BYTES};
 use super::error::EtcdError;
 
-/// A request fails if this many bytes of others have arrived at the member, or on its connection.
-const MAX_BYTES: [usize; 2] = [128 << 20, 32 << 20];
+/// A request fails if this many bytes of other requests have arrived at the member.
+const MAX_MEMBER_BYTES: usize = 128 << 20;
+
+/// The same limit for one connection.
+const MAX_CONNECTION_BYTES: usize = 32 << 20;
 
 /// The body of a call with one request, which counts its bytes until it is decoded.
 struct ArrivingBody {
@@ -26,15 +29,13 @@ struct ArrivingBody {
     member: Arc<AtomicUsize>,
     connection: ClientConnection,
     received: usize,
-    counted: usize,
 }
 
 /// Makes a large request fail if too many are arriving. `member` counts their bytes.
-pub(super) fn limit(request: Request, member: &Arc<AtomicUsize>) -> Request {
+pub fn limit_arrival(request: Request, member: &Arc<AtomicUsize>) -> Request {
     let Some(connection) = request.extensions().get().cloned() else { return request };
     let member = Arc::clone(member);
-    request
-        .map(|body| Body::new(ArrivingBody { body, member, connection, received: 0, counted: 0 }))
+    request.map(|body| Body::new(ArrivingBody { body, member, connection, received: 0 }))
 }
 
 impl ArrivingBody {
@@ -42,16 +43,22 @@ impl ArrivingBody {
         [&self.member, self.connection.arriving_bytes()]
     }
 
+    /// Returns the bytes of this request in the counters. Small requests are exempt.
+    fn counted(&self) -> usize {
+        if self.received > MAX_EXEMPT_BYTES { self.received } else { 0 }
+    }
+
     /// Returns false if there is no room. One request of each connection always has room.
     fn admit(&mut self, data: &[u8]) -> bool {
+        let before = self.counted();
         self.received += data.len();
-        if self.received <= MAX_EXEMPT_BYTES {
+        let added = self.counted() - before;
+        if added == 0 {
             return true;
         }
-        let own = std::mem::replace(&mut self.counted, self.received);
-        let others =
-            self.counters().map(|it| it.fetch_add(self.counted - own, Ordering::Relaxed) - own);
-        others[1] == 0 || others.into_iter().zip(MAX_BYTES).all(|(others, max)| others < max)
+        let [member, connection] =
+            self.counters().map(|counter| counter.fetch_add(added, Ordering::Relaxed) - before);
+        connection == 0 || (member < MAX_MEMBER_BYTES && connection < MAX_CONNECTION_BYTES)
     }
 }
 
@@ -79,8 +86,8 @@ impl http_body::Body for ArrivingBody {
 
 impl Drop for ArrivingBody {
     fn drop(&mut self) {
-        for counter in self.counters().into_iter().filter(|_| self.counted > 0) {
-            counter.fetch_sub(self.counted, Ordering::Relaxed);
+        for counter in self.counters().into_iter().filter(|_| self.counted() > 0) {
+            counter.fetch_sub(self.counted(), Ordering::Relaxed);
         }
     }
 }

@@ -18,8 +18,9 @@ use quorate::Node;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::arrival::limit_arrival;
 use super::error::EtcdError;
-use super::{arrival, leader, sending};
+use super::{leader, sending};
 
 /// The services with their type of call and their methods. Only these become labels of metrics.
 const METHODS: &[(&str, &str, &[&str])] = &[
@@ -95,7 +96,7 @@ async fn handle(
         let bytes = metrics.received_bytes.clone();
         // Only the requests of this service can be large and numerous.
         let is_kv = request.uri().path().starts_with("/etcdserverpb.KV/");
-        let request = if is_kv { arrival::limit(request, &state.arriving_bytes) } else { request };
+        let request = if is_kv { limit_arrival(request, &state.arriving_bytes) } else { request };
         next.run(request.map(|body| Body::new(CountedBody { body, bytes, call: None }))).await
     };
     sending::replace_body(&mut response);

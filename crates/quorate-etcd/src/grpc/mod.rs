@@ -29,6 +29,7 @@ mod watch;
 /// The parts of the services that the tests use directly.
 #[doc(hidden)]
 pub mod parts {
+    pub use super::arrival::limit_arrival;
     pub use super::auth::passwords::PasswordHasher;
     pub use super::auth::simple_token::TokenUses;
     pub use super::budget::{Reservation, ResponseBudget, ResponseClass, ResponseInFlight};

@@ -1,12 +1,17 @@
-//! The memory budget for responses, and the checks of their progress in simulated time.
+//! The memory budgets for requests and responses, and the checks of progress in simulated time.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use axum::body::Body;
+use axum::extract::Request;
+use futures_util::{FutureExt, StreamExt, stream};
 use quorate_etcd::grpc::ClientConnection;
 use quorate_etcd::grpc::parts::ResponseClass::{self, Stream, Unary};
-use quorate_etcd::grpc::parts::{Reservation, ResponseBudget, ResponseInFlight};
+use quorate_etcd::grpc::parts::{Reservation, ResponseBudget, ResponseInFlight, limit_arrival};
 use tokio::time::timeout;
+use tonic::Status;
 
 const MIB: usize = 1 << 20;
 
@@ -91,4 +96,30 @@ async fn a_client_that_delays_another_response_must_read_a_mebibyte_each_second(
         };
         assert_eq!(closed_at(&one, send).await, expected, "{huge_bytes} and {small_bytes}");
     }
+}
+
+/// Starts a call whose bytes arrive in two pieces. Returns its body, or the refusal.
+fn arrive(member: &Arc<AtomicUsize>, on: &ClientConnection, len: usize) -> Result<Body, Status> {
+    let pieces = [vec![0; 9], vec![0; len - 9]].map(Ok::<_, Status>);
+    let mut request = Request::new(Body::from_stream(stream::iter(pieces)));
+    request.extensions_mut().insert(on.clone());
+    let mut data = limit_arrival(request, member).into_body().into_data_stream();
+    for _ in 0..2 {
+        let piece = data.next().now_or_never().flatten().unwrap();
+        piece.map_err(|error| Status::from_error(error.into()))?;
+    }
+    Ok(Body::new(data))
+}
+
+#[test]
+fn large_requests_have_a_limit_for_each_connection_and_for_all() {
+    let (member, connections) = (Arc::default(), <[ClientConnection; 5]>::default());
+    let fill = |on| (0..99).map_while(|_| arrive(&member, on, MIB).ok()).collect::<Vec<_>>();
+    let calls = connections.each_ref().map(fill);
+    assert_eq!(calls.each_ref().map(Vec::len), [32, 32, 32, 32, 1]);
+    let refusal = arrive(&member, &connections[4], MIB).unwrap_err();
+    assert_eq!(refusal.message(), "etcdserver: too many requests");
+    arrive(&member, &connections[0], 32 << 10).map(drop).unwrap();
+    drop(calls);
+    assert_eq!(member.load(Ordering::Relaxed), 0);
 }

@@ -47,6 +47,13 @@ pub fn command_in(dir: &Path, mut program: Command, args: &str) -> Command {
     program
 }
 
+/// Returns the program with a limit of 128 open files, which it cannot raise.
+pub fn with_few_files() -> Command {
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", r#"ulimit -n 128 && exec "$0" "$@""#, PROGRAM]);
+    shell
+}
+
 /// Starts the program in `dir`.
 pub fn start(dir: &Path, args: &str) -> TestProcess {
     start_with(dir, args, &[])

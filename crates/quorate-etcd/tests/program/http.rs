@@ -1,12 +1,12 @@
 //! What the ports serve over HTTP, and to whom.
 
 use std::net::TcpStream;
-use std::process::Command;
 
 use quorate_tcp::internals::{TestProcess, reserve_address};
 
 use super::harness::{
-    MemberAddresses, PROGRAM, READY, TIMERS, assert_contains, command_in, http_get, http_request,
+    MemberAddresses, READY, TIMERS, assert_contains, command_in, http_get, http_request,
+    with_few_files,
 };
 
 const STATUS: &str = "POST /v3/maintenance/status";
@@ -103,10 +103,8 @@ fn idle_clients_cannot_take_all_open_files() {
         "--listen-client-urls http://{clients} --advertise-client-urls http://{clients} \
          --listen-metrics-urls http://{metrics} {TIMERS}"
     );
-    // The program cannot raise this limit.
-    let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", r#"ulimit -n 128 && exec "$0" "$@""#, PROGRAM]);
-    let mut program = TestProcess::start("a", &mut command_in(dir.path(), shell, &flags));
+    let mut program =
+        TestProcess::start("a", &mut command_in(dir.path(), with_few_files(), &flags));
     program.wait_for(READY);
     let idle = Vec::from_iter((0..150).map(|_| TcpStream::connect(&clients).unwrap()));
     program.wait_for("new connections wait");

@@ -27,6 +27,7 @@ mod names;
 mod openssl;
 mod peer_urls;
 mod restrictions;
+mod shares;
 mod single;
 mod snapshots;
 mod sockets;

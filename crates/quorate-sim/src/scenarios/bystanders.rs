@@ -55,7 +55,7 @@ impl Neighborhood {
         self.holders.push((session, guard.unwrap()));
     }
 
-    /// Starts callers that repeat a call, with a pause after each. `check` receives the errors.
+    /// Starts callers that repeat a call with pauses. An unexpected error fails the test.
     fn repeat<T, F: IntoFuture<Output = Result<T>, IntoFuture: Send>>(
         &self,
         (callers, pause): (usize, Duration),
@@ -127,6 +127,25 @@ fn renewals_overtake_bulk_data_on_a_slow_link() {
             it.repeat((256, SECOND), move || reader.get("large"), is_overload);
         }
         it.run(SECOND * 45);
+        it.finish();
+    }
+}
+
+/// SEL-19
+#[test]
+fn a_client_stays_with_its_member_while_large_responses_fill_a_slow_link() {
+    for seed in 0..repetitions(20) {
+        let mut it = Neighborhood::new(seed, |builder| builder);
+        let store = it.client("slow");
+        store.put("large", vec![7; 900_000]).wait().unwrap();
+        it.hold(&store, Duration::ZERO);
+        it.cluster.limit_client_bandwidth("slow", TWO_MEGABITS).unwrap();
+        let member = it.cluster.member_of("slow");
+        it.repeat((2, Duration::ZERO), move || store.get("large").serializable(), is_overload);
+        for _ in 0..30 {
+            it.run(SECOND);
+            assert_eq!(it.cluster.member_of("slow"), member, "seed {seed}");
+        }
         it.finish();
     }
 }
@@ -214,14 +233,52 @@ fn nearly_full_disks_recover_after_a_deletion() {
             };
             (0..15).find(fits).is_some()
         };
+        store.queue("jobs").enqueue("job").wait().unwrap();
         // The history gives way by itself.
         assert!((0..400).all(|_| put("same".to_owned())), "seed {seed}");
         let filled = (0..999).take_while(|at| put(format!("data/{}/{at}", at % 2))).count();
         assert!((90..210).contains(&filled), "seed {seed}: {filled} keys fit");
         let session = store.session(Duration::ZERO).wait().unwrap();
+        // Keys with the names of lock entries cannot carry data into the margin.
+        let lease = session.lease();
+        let entry = |at| Op::put(format!("{at}/{lease}"), "").lease(lease);
+        let entries = store.txn().then((0..99).map(entry).collect::<Vec<_>>()).wait();
+        assert!(entries.unwrap_err().is_no_space(), "seed {seed}");
+        let job = store.queue("jobs").claim(&session).wait().unwrap();
+        job.ack().then(Op::put("result", "ok")).wait().unwrap();
         let guard = store.lock("cleanup").acquire(&session).wait().unwrap();
         guard.txn().then(Op::delete(KeyRange::prefix("data/0/"))).wait().unwrap();
         assert!((0..filled / 4).all(|at| put(format!("more/{at}"))), "seed {seed}");
+        it.finish();
+    }
+}
+
+/// DUR-23
+#[test]
+fn a_member_with_a_smaller_disk_returns_after_a_deletion() {
+    for seed in 0..repetitions(40) {
+        let small = |config: Config| {
+            config
+                .segment_bytes(64 << 10)
+                .max_request_bytes(16 << 10)
+                .snapshot_count(100)
+                .snapshot_catchup_entries(10)
+        };
+        let mut it = Neighborhood::new(seed, |builder| builder.config(small));
+        let disk = it.cluster.shared.world.lock().nodes[0].disk.clone();
+        disk.set_capacity(Some(disk.used() + (2 << 20) + it.rng.below(50_000)));
+        let (full, store) = (it.members().remove(0), it.members().remove(1));
+        it.hold(&store, SECOND * 10);
+        for at in 0..200 + it.rng.below(100) {
+            store.put(format!("data/{at:03}"), vec![7; 10_000]).wait().unwrap();
+            it.run(SECOND / 20);
+        }
+        assert!(full.put("k", "").wait().unwrap_err().is_no_space(), "seed {seed}");
+        let deleted = store.delete("data/050".."data0").wait().unwrap();
+        store.compact(deleted.header.revision).wait().unwrap();
+        it.repeat((1, SECOND / 5), move || store.put("k", ""), |_| false);
+        it.run(SECOND * 120);
+        full.put("k", "").wait().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         it.finish();
     }
 }

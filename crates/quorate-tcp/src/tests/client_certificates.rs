@@ -143,11 +143,13 @@ fn a_revoked_certificate_loses_its_open_connection() {
     member.clients.revoke(&[]);
     let tls = member.port_tls().with_revocations(member.clients.dir().join("revoked.crl"));
     let listener = member.serve(tls.unwrap(), |_| Some(Access::all()));
-    let [_revoked, kept] = ["revoked", "kept"].map(|name| member.connect(&listener, name).unwrap());
+    let [revoked, kept] = ["revoked", "kept"].map(|name| member.connect(&listener, name).unwrap());
     member.clients.revoke(&["revoked"]);
     member.wait_for_event(&["WARN rejected a client", "CN=revoked", "is revoked by"]);
     wait_until(|| listener.connections() == 1);
     kept.put("key", "value").wait().unwrap();
+    let error = revoked.queue("jobs").dequeue().timeout(super::TIMEOUT).wait().unwrap_err();
+    assert!(error.is_refused(), "{error}");
 }
 
 #[test]

@@ -132,6 +132,20 @@ fn a_client_has_the_access_of_its_name_and_another_name_is_refused() {
 }
 
 #[test]
+fn a_client_works_while_the_runtime_of_the_application_is_blocked() {
+    let member = ServingMember::start();
+    let listener = member.serve_all();
+    let blocked =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let (blocked, (_end, ended)) = (blocked.unwrap(), channel::<()>());
+    blocked.spawn(async move { ended.recv() });
+    blocked.block_on(async {
+        let store = connect(seed(&listener), member.client_tls("worker")).await.unwrap();
+        store.keep_alive(store.grant(TIMEOUT).await.unwrap().id).await.unwrap();
+    });
+}
+
+#[test]
 fn invalid_seeds_are_reported_at_once_and_a_closed_port_after_the_timeout() {
     let cases: [(&[&str], &str); 4] = [
         (&[], "has no seeds"),

@@ -84,7 +84,7 @@ impl SingleMember {
             heartbeat_ticks: 2,
             max_append_bytes: 1 << 16,
             max_inflight: 64,
-            max_uncommitted_bytes: 1 << 20,
+            max_uncommitted_bytes: 64 << 20,
             max_apply_bytes: 1 << 20,
             hard_state,
             applied: metadata.index,
@@ -107,8 +107,9 @@ impl SingleMember {
             max_request_bytes: 1 << 20,
             max_envelope_bytes: 1 << 20,
         };
+        let replica = Replica::new(settings, restored, Instant::default()).unwrap();
         let mut single = Self {
-            driver: Driver::new(Replica::new(settings, restored, Instant::default()).unwrap()),
+            driver: Driver::new(replica, roomy_limits()),
             mailbox: Mailbox::new(limits),
             written: Vec::new(),
             now: Cell::new(Instant::default().after(duration)),
@@ -168,6 +169,18 @@ fn submit(
     let (submission, receiver) = Submission::new(request, Duration::from_secs(60));
     mailbox.push_request(submission, received_at).unwrap();
     receiver
+}
+
+fn roomy_limits() -> Limits {
+    let (quota_bytes, max_pending_requests, max_pending_bytes) = (u64::MAX, 100, 64 << 20);
+    let election_timeout = crate::replication::test_settings().election;
+    Limits {
+        election_timeout,
+        quota_bytes,
+        max_pending_requests,
+        max_pending_bytes,
+        ..Limits::default()
+    }
 }
 
 fn ms(ms: u64) -> Duration {

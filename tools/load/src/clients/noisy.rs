@@ -234,7 +234,8 @@ impl Offenders {
                     let future = call(&store).into_future();
                     let error = future.await.err();
                     calls[usize::from(error.is_some())].fetch_add(1, Ordering::Relaxed);
-                    // These callers would only take the processors of the members.
+                    // The queue of the client has refused the call, and stays full. A retry at once
+                    // would not reach the members, and only take their processors.
                     if let Some(error) = error {
                         let millis = if error.is_overloaded() { 5_000 } else { 100 };
                         tokio::time::sleep(Duration::from_millis(millis)).await;

@@ -2,16 +2,19 @@
 
 use super::scans::compare_all;
 use super::*;
-use crate::state_machine::STEP_COST;
+use crate::state_machine::queue::TakeCommand;
 use crate::state_machine::txn::{CompareOperator, CompareTarget};
+use crate::state_machine::{STEP_COST, write_cost};
 
 type Receiver = oneshot::Receiver<Result<Response>>;
 
 impl SingleMember {
     fn with_room(mut self) -> Self {
-        let (max_requests, max_request_bytes, max_envelope_bytes) = (100, 64 << 20, 0);
-        self.mailbox =
-            Mailbox::new(MailboxLimits { max_requests, max_request_bytes, max_envelope_bytes });
+        self.mailbox = Mailbox::new(MailboxLimits {
+            max_requests: roomy_limits().max_pending_requests,
+            max_request_bytes: roomy_limits().max_pending_bytes,
+            max_envelope_bytes: 0,
+        });
         self
     }
 
@@ -35,6 +38,10 @@ fn renewal() -> Command {
     Command::Renew { leases: vec![(LEASE, Index::default())], scope: Bytes::new() }
 }
 
+fn revoke() -> Command {
+    Command::Revoke { lease: LEASE, granted_at: Index::default(), scope: Bytes::new() }
+}
+
 fn completed(receivers: &[Receiver]) -> usize {
     receivers.iter().filter(|receiver| receiver.has_message()).count()
 }
@@ -55,7 +62,7 @@ fn other_names_and_small_writes_overtake_a_flood() {
     }
 }
 
-/// SEL-18
+/// SEL-22
 #[test]
 fn large_commands_take_at_most_half_of_the_time() {
     let mut member = SingleMember::filled(2_000, b"").with_room();
@@ -75,27 +82,30 @@ fn large_commands_take_at_most_half_of_the_time() {
     assert!(busy >= 8 && idle >= busy * 3 / 4 + 4, "busy for {busy} ms, idle for {idle} ms");
 }
 
-/// SEL-18
+/// SEL-21
 #[test]
 fn a_write_that_expires_in_the_queue_is_never_applied() {
     let mut member = SingleMember::filled(0, b"").with_room();
     let flood: Vec<_> = (0..6).map(|_| member.start_as("greedy", &put(1_000_000))).collect();
     member.run_once(|_, _| ());
+    assert_eq!(member.driver.status().pending_writes, 6);
     member.advance_clock(Duration::from_secs(61));
     member.run_until_idle();
+    assert!(member.driver.status().failed_writes >= 5);
     let error = flood.into_iter().next_back().unwrap().recv().unwrap().unwrap_err();
     assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
     assert_eq!(member.driver.replica.machine().mvcc().view().get(b"k").unwrap().version(), 1);
 }
 
-/// SEL-18
+/// SEL-11
 #[test]
-fn a_full_mailbox_has_room_for_renewals() {
+fn a_full_mailbox_has_room_for_renewals_and_releases() {
     for bytes in [0, 1 << 20, 5_000] {
         let member = SingleMember::new().with_room();
         let _flood: Vec<_> =
             std::iter::from_fn(|| member.try_start_as("greedy", &put(bytes)).ok()).collect();
         member.try_start_as("other", &renewal()).unwrap();
+        member.try_start_as("other", &revoke()).unwrap();
     }
 }
 
@@ -116,17 +126,67 @@ fn an_iteration_copies_a_limited_amount_of_values() {
 
 /// SEL-18
 #[test]
-fn one_share_leaves_room_in_the_mailbox_and_its_releases_overtake_its_data() {
+fn the_releases_of_a_share_overtake_its_data() {
     let mut member = SingleMember::filled(0, b"").with_room();
-    let mut flood = vec![member.start_as("greedy", &put(132_000))];
-    flood.extend((0..98).map(|_| member.start_as("greedy", &put(4_000))));
-    let revoke =
-        Command::Revoke { lease: LEASE, granted_at: Index::default(), scope: Bytes::new() };
-    let release = member.start_as("greedy", &revoke);
+    let flood: Vec<_> = (0..99).map(|_| member.start_as("greedy", &put(4_000))).collect();
+    let release = member.start_as("greedy", &revoke());
     member.iterations_until(|| release.has_message());
-    assert!(completed(&flood) < flood.len(), "the release has waited");
+    assert!(completed(&flood) < 60, "the release has waited");
+}
+
+/// SEL-21
+#[test]
+fn a_larger_write_in_flight_holds_up_no_small_one() {
+    let mut member = SingleMember::new().with_room();
+    let _writes = [put(900_000), put(0), revoke()].map(|write| member.start(&write));
+    member.run_once(|_, _| ());
+    assert_eq!(member.driver.write_queue.len(), 0);
+}
+
+/// SEL-18
+#[test]
+fn short_commands_cost_the_keys_that_they_touch() {
+    let mut member = SingleMember::filled(MAX_CHANGES, b"").with_room();
+    for at in 0..100 {
+        member.write(&Command::Put(PutCommand::new(format!("q/~p{at}").into(), Bytes::new())));
+    }
+    let take = TakeCommand { queue: "q/".into(), hint: Bytes::new(), claim: None };
+    for (command, least) in [(revoke(), STEP_COST), (Command::Take(take), 20_000)] {
+        let cost = write_cost(&command.encode(), member.driver.replica.machine());
+        assert!(cost >= least, "{command:?} costs {cost}");
+    }
+}
+
+/// SEL-21
+#[test]
+fn one_share_leaves_room_in_the_mailbox() {
+    let mut member = SingleMember::filled(0, b"").with_room();
+    let flood: Vec<_> = (0..99).map(|_| member.start_as("greedy", &put(132_000))).collect();
     member.iterations_until(|| completed(&flood) == flood.len());
     let refused = flood.into_iter().filter_map(|it| it.recv().unwrap().err());
     let refused = refused.inspect(|error| assert!(error.is_overloaded(), "{error}")).count();
     assert!((9..=12).contains(&refused), "{refused}");
+}
+
+/// SEL-18
+#[test]
+fn a_renewal_waits_neither_for_an_unfinished_command_nor_for_the_writes_that_it_postpones() {
+    let mut member = SingleMember::filled(20_000, b"").with_room();
+    let large = member.start_as("greedy", &compare_all(100, CompareTarget::Version(1)));
+    member.run_once(|_, _| ());
+    let _postponed = [(); 5].map(|()| member.start_as("other", &put(1_000_000)));
+    member.run_once(|_, _| ());
+    let renewal = member.start_as("other", &renewal());
+    member.iterations_until(|| renewal.has_message());
+    assert!(!large.has_message(), "{:?}", large.recv());
+}
+
+/// Each put of `quorate-etcd` has such a condition.
+#[test]
+fn conditions_on_a_range_of_attributes_are_cheap() {
+    let mut member = SingleMember::new().with_room();
+    let write = compare_all(1, CompareTarget::Attribute(None));
+    let _writes = [(); 50].map(|()| member.start(&write));
+    member.run_once(|_, _| ());
+    assert_eq!(member.driver.write_queue.len(), 0);
 }

@@ -8,8 +8,8 @@
 //! Small writes have a window of their own, so a slow or lost larger write does not stop them.
 //!
 //! A write that costs [`STEP_COST`] is *large*, and can postpone all changes while the members
-//! apply it. A member has at most one large write in flight. After an unfinished command, large
-//! writes wait as long as that command took.
+//! apply it. A member has at most one large write in flight. After it, and after an unfinished
+//! command of any member, large writes wait as long as that command took.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ const MIN_WINDOW_COST: usize = 64 << 10;
 /// A window is at most the quota divided by this, so the writes in flight leave its reserves.
 const QUOTA_DIVISOR: u64 = 64;
 
-/// The longest pause after one command, which may have been unfinished for lack of a leader.
+/// The longest pause after one command, which may have waited for a leader.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
 
 /// The writes that wait, and the cost of those in flight. See the module documentation.
@@ -51,8 +51,8 @@ pub(super) struct WriteQueue {
     /// The number of writes that have ever expired here.
     pub(super) expired: u64,
     deadlines: Deadlines,
-    /// Since when the state machine has had an unfinished command.
-    unfinished_since: Option<Instant>,
+    /// Since when a large write has been in flight, or a command unfinished.
+    busy_since: Option<Instant>,
     /// No large write leaves before this time.
     large_at: Instant,
 }
@@ -93,7 +93,7 @@ impl WriteQueue {
             failed: Vec::new(),
             expired: 0,
             deadlines: Deadlines::default(),
-            unfinished_since: None,
+            busy_since: None,
             large_at: Instant::default(),
         }
     }
@@ -220,11 +220,11 @@ impl WriteQueue {
         }
     }
 
-    /// Measures how long unfinished commands take. Runs after each iteration.
+    /// Measures how long large commands take. Runs after each iteration.
     pub(super) fn observe(&mut self, now: Instant, machine: &StateMachine) {
-        if machine.unfinished_since().is_some() {
-            self.unfinished_since.get_or_insert(now);
-        } else if let Some(since) = self.unfinished_since.take() {
+        if self.has_sent_large || machine.unfinished_since().is_some() {
+            self.busy_since.get_or_insert(now);
+        } else if let Some(since) = self.busy_since.take() {
             self.large_at = self.large_at.max(now).after(now.since(since).min(MAX_PAUSE));
         }
     }
@@ -271,7 +271,7 @@ impl WriteQueue {
 
     /// Returns when the next large write may leave, if one waits and that is known.
     fn large_due(&self) -> Option<Instant> {
-        let is_busy = self.has_sent_large || self.unfinished_since.is_some();
+        let is_busy = self.has_sent_large || self.busy_since.is_some();
         let next = self.large.peek().filter(|_| !is_busy)?;
         Some(self.large_at.max(next.received_at))
     }

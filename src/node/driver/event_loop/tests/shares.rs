@@ -82,6 +82,19 @@ fn large_commands_take_at_most_half_of_the_time() {
     assert!(busy >= 8 && idle >= busy * 3 / 4 + 4, "busy for {busy} ms, idle for {idle} ms");
 }
 
+/// SEL-22
+#[test]
+fn a_large_write_of_one_entry_is_followed_by_a_pause() {
+    let mut member = SingleMember::new().with_room();
+    let writes = [(); 2].map(|()| member.start(&put(STEP_COST)));
+    member.run_once(|_, _| ());
+    for (millis, expected) in [(10, 1), (9, 1), (1, 2)] {
+        member.advance_clock(ms(millis));
+        member.run_until_idle();
+        assert_eq!(completed(&writes), expected);
+    }
+}
+
 /// SEL-21
 #[test]
 fn a_write_that_expires_in_the_queue_is_never_applied() {

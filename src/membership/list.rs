@@ -80,6 +80,8 @@ pub struct MemberInfo {
     pub last_heard: Option<Duration>,
     /// Why the member is not a voter yet; `None` for a voter.
     pub promotion_delay: Option<PromotionDelay>,
+    /// Whether the member has told the leader that its disk has no room for data.
+    pub is_disk_full: bool,
 }
 
 /// The role of a member. [`MemberList::leader`] tells which voter leads.

@@ -178,8 +178,6 @@ pub struct Status {
     ///
     /// This is also true while too many new values wait for a snapshot that fails or is slow.
     pub disk_full: bool,
-    /// Whether no majority has room on its disks. All members then reject writes that add data.
-    pub majority_disk_full: bool,
     /// The reason why the node has halted, if it has.
     pub halted: Option<String>,
 }
@@ -261,7 +259,6 @@ impl Status {
             dropped_overload: shared.mailbox.dropped_envelopes(),
             dropped_identities: dropped.identity,
             disk_full: replica.is_disk_full,
-            majority_disk_full: replica.is_majority_full,
             halted: shared.halted.get().map(ToString::to_string),
         }
     }

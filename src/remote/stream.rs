@@ -48,8 +48,7 @@ pub struct LinkStream {
     /// The frames to send, by lane.
     output: [FrameQueue; 2],
     window: SendWindow,
-    /// The bytes that were sent and are not acknowledged, and those that were received and are not.
-    in_flight: usize,
+    /// The bytes that were received and are not acknowledged.
     unacknowledged: usize,
     input: [FrameQueue; 2],
     piece: IncomingPiece,
@@ -77,7 +76,6 @@ impl Default for LinkStream {
         Self {
             output: Default::default(),
             window: SendWindow::new(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES),
-            in_flight: 0,
             unacknowledged: 0,
             input: Default::default(),
             piece: IncomingPiece::Header([0; HEADER_BYTES], 0),
@@ -113,7 +111,7 @@ impl LinkStream {
             urgent.pop(len, |frame| out.put_slice(frame));
         }
         self.window.advance(now, election_timeout);
-        let room = self.window.size().saturating_sub(self.in_flight);
+        let room = self.window.room();
         if out.is_empty() && bulk.bytes.len() <= room {
             out = std::mem::take(bulk).bytes;
         }
@@ -127,7 +125,7 @@ impl LinkStream {
             self.unacknowledged -= count;
             out.put_slice(&header(ACKNOWLEDGEMENT, count));
         }
-        self.in_flight = self.in_flight.saturating_add(out.len());
+        self.window.on_sent(out.len());
         (!out.is_empty()).then(|| out.freeze())
     }
 
@@ -164,9 +162,7 @@ impl LinkStream {
 
     fn begin_piece(&mut self, kind: usize, number: usize, max_frame_bytes: usize) -> IncomingPiece {
         if kind == ACKNOWLEDGEMENT {
-            let delivered = number.min(self.in_flight);
-            self.in_flight -= delivered;
-            self.window.on_delivered(delivered);
+            self.window.on_delivered(number);
             return IncomingPiece::Header([0; HEADER_BYTES], 0);
         }
         if self.input[lane_of(kind)].begin_frame() + number > max_frame_bytes {

@@ -71,6 +71,8 @@ pub struct DiskState {
     /// `None` if the free space is unknown.
     pub free_bytes: Option<u64>,
     pub space: DiskSpace,
+    /// The part of the free space that further entries may take.
+    spare_bytes: Option<u64>,
     /// When the last measurement was requested.
     measured_at: Instant,
     /// Whether the log has no room, and whether too many values wait for a snapshot.
@@ -170,6 +172,7 @@ impl DiskState {
         let (margin, was_low) = (cx.settings.disk_margin_bytes, self.space >= DiskSpace::Low);
         // The state ends at a higher limit than it begins, so that it does not alternate.
         let needed_bytes = snapshot_bytes + margin + if was_low { margin / 8 } else { 0 };
+        self.spare_bytes = Some(free_bytes.saturating_sub(snapshot_bytes + margin / 8));
         self.space = match free_bytes {
             free if free < snapshot_bytes + margin / 4 => DiskSpace::Exhausted,
             free if free < needed_bytes => DiskSpace::Low,
@@ -245,14 +248,25 @@ impl DiskState {
         Some((if self.rejects_entries(cx) { DiskRoom::Renewals } else { room }, reason))
     }
 
-    /// Returns whether the disk can store the entries of an append now.
+    /// Reserves the room for the entries of an append. Returns false if there is none.
     ///
     /// Only small ones may use the reserve, such as lease renewals. A large one could fill the
     /// reserve, and then the member could not even store its vote.
-    pub fn accepts(&self, cx: &Context, append: &Message) -> bool {
-        let fits =
-            self.own_room() > DiskRoom::Renewals || append.size_hint() <= MAX_RESERVE_APPEND_BYTES;
-        self.overdue_since.is_none() && fits && !self.rejects_entries(cx)
+    ///
+    /// A member that lags receives data that the others had room for. It takes that data only while
+    /// its next snapshot fits, even if no majority has more room by now.
+    pub fn reserve(&mut self, cx: &Context, append: &Message) -> bool {
+        // The entries take space in the log, and then in a history file.
+        let needed = append.size_hint() as u64 * 9 / 4;
+        let is_affordable =
+            self.spare_bytes.is_none_or(|spare| needed <= spare) || !append.has_committed_entries();
+        let fits = append.size_hint() <= MAX_RESERVE_APPEND_BYTES
+            || (self.own_room() > DiskRoom::Renewals && is_affordable);
+        let is_accepted = fits && !self.rejects_entries(cx);
+        if is_accepted {
+            self.spare_bytes = self.spare_bytes.map(|spare| spare.saturating_sub(needed));
+        }
+        is_accepted
     }
 
     /// Reports full disks to the other members. Runs once per tick, and when this disk changes.

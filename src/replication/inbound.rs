@@ -94,10 +94,15 @@ impl EnvelopeHandler<'_> {
             EnvelopeBody::Hello(hello) => return Ok(Some(ReplicaMessage::Hello(hello))),
             _ if !self.is_admitted => {}
             EnvelopeBody::Progress(report) => return Ok(Some(ReplicaMessage::Progress(report))),
-            // Drop appends that the disk cannot store now. Their entries would accumulate in
-            // memory, and the leader sends them again.
-            EnvelopeBody::Raft(message) if message.is_append() && !disk.accepts(cx, &message) => {}
-            EnvelopeBody::Raft(message) => return self.step(from, message),
+            // Entries that the disk cannot store now would accumulate in memory. The leader sends
+            // them again, or a snapshot in their place.
+            EnvelopeBody::Raft(message) if message.is_append() && disk.is_overdue() => {}
+            EnvelopeBody::Raft(mut message) => {
+                if message.is_append() && !disk.reserve(cx, &message) {
+                    message.remove_entries();
+                }
+                return self.step(from, message);
+            }
             EnvelopeBody::Forward(writes) => return Ok(Some(ReplicaMessage::Forward(writes))),
             EnvelopeBody::FetchRecords { request, positions } => {
                 return Ok(Some(ReplicaMessage::FetchRecords { request, positions }));

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::consensus::Consensus;
 use super::context::{Context, ReplicaSettings};
+use super::disk::{DiskRoom, peer_room};
 use super::snapshots::Snapshots;
 use crate::ids::{Index, NodeId};
 use crate::state_machine::StateMachine;
@@ -94,7 +95,10 @@ impl LogCacheHandler<'_> {
         let acknowledged = self.acknowledged_by_others().collect();
         let old = self.log_cache.next_period(self.machine.applied().0, acknowledged);
 
-        let kept_bytes = LogCache::kept_bytes(&self.cx.settings);
+        // A member without room for these entries may have room for a snapshot after a deletion.
+        let is_full = |id: &NodeId| peer_room(self.cx, *id) < DiskRoom::Data;
+        let is_any_full = self.cx.peers.by_id.keys().any(is_full);
+        let kept_bytes = if is_any_full { 0 } else { LogCache::kept_bytes(&self.cx.settings) };
         self.consensus.compact(old.min(self.consensus.last_before_newest(kept_bytes)));
         true
     }

@@ -2,7 +2,6 @@
 
 use super::Replica;
 use super::consensus::{RaftRole, RaftStatus};
-use super::disk::DiskRoom;
 use super::inbound::DroppedEnvelopes;
 use super::repair::RepairCounts;
 use crate::format::Format;
@@ -38,7 +37,6 @@ pub struct ReplicaStatus {
     pub dropped: DroppedEnvelopes,
     /// Whether the disk has no room for new entries.
     pub is_disk_full: bool,
-    pub is_majority_full: bool,
     pub state: MemberState,
     pub obstacle: Option<String>,
     pub healings: u64,
@@ -82,7 +80,6 @@ impl ReplicaStatus {
             failed_writes: replica.writes.failed,
             dropped: replica.dropped,
             is_disk_full: replica.disk.is_full(),
-            is_majority_full: replica.disk.majority_room(&replica.cx) < DiskRoom::Data,
             state: replica.member_state(),
             obstacle: replica.obstacle(),
             healings: replica.admission.healings,

@@ -119,7 +119,10 @@ fn a_full_disk_halts_nothing() {
         error.is_some_and(|error| error.is_no_space())
     });
     assert!(results.iter().all(is_ok_or_full), "{results:?}");
-    cluster.wait_until("the report", || cluster.at(3 - first - second).status().majority_disk_full);
+    cluster.wait_until("the third member lists the full ones", || {
+        let list = cluster.at(3 - first - second).members().list_local().wait().unwrap();
+        [first, second].map(|it| list.get(cluster.id(it)).unwrap().is_disk_full) == [true; 2]
+    });
     assert!(value(&store, "k").is_some());
     let lease = session.lease();
     store.keep_alive(lease).wait().unwrap();

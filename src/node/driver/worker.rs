@@ -32,8 +32,8 @@ pub struct SnapshotWorker {
     value_budget: u64,
     /// The size of the records that only older snapshots may keep on the disk.
     max_old_bytes: u64,
-    /// With less free space, only the newest snapshot stays.
-    ample_bytes: u64,
+    /// The space that the disk keeps free in addition to that for the next snapshot.
+    margin_bytes: u64,
     /// The records of the staged snapshot, or of an interrupted transfer.
     catch_up: Option<CatchUp>,
     /// The size of the snapshot that is being received, as far as it is known.
@@ -55,7 +55,7 @@ impl SnapshotWorker {
             name: config.name.clone(),
             value_budget: config.value_memory_bytes,
             max_old_bytes: max_old_bytes.max(MIN_OLD_BYTES),
-            ample_bytes: AMPLE_MARGINS * config.disk_margin_bytes(),
+            margin_bytes: config.disk_margin_bytes(),
             catch_up: None,
             received_bytes: 0,
             distrusts_own_records: false,
@@ -202,7 +202,8 @@ impl SnapshotWorker {
 
     /// Removes the unused files, and the older snapshots if they take too much of the disk.
     fn remove_old(&self, is_disk_full: bool) {
-        if is_disk_full || self.snapshots.history().free_bytes() < self.ample_bytes {
+        if is_disk_full || self.snapshots.history().free_bytes() < AMPLE_MARGINS * self.margin_bytes
+        {
             self.snapshots.prune_older();
         }
         self.snapshots.remove_unused(self.max_old_bytes);
@@ -254,6 +255,11 @@ impl SnapshotWorker {
     fn stage_records(&mut self, hash: u64, records: &[u8]) -> Input {
         self.continue_stage(hash, |worker, _| {
             let mut catch_up = worker.catch_up.take().ok_or_else(stage_missing)?;
+            // The member needs room to receive a smaller state after a deletion.
+            let needed = records.len() as u64 + worker.margin_bytes / 2;
+            if catch_up.enlarges_state() && worker.snapshots.history().free_bytes() < needed {
+                return Err(Error::full_disk("the disk is nearly full"));
+            }
             match catch_up.add(records) {
                 Err(error) if error.is_invalid() => {
                     // The next snapshot of the leader lists only records that it has.
@@ -288,7 +294,7 @@ impl SnapshotWorker {
             // After a failed sync, the file must not be used again.
             slot.take().into_iter().for_each(IncomingSnapshot::discard);
             self.snapshots.remove_unused(u64::MAX);
-            if error.is_io() {
+            if error.is_io() || error.is_disk_full() {
                 return self.receive_failed(&error, hash);
             }
             Input::StageFailed { hash, reason: error.to_string() }

@@ -61,19 +61,17 @@ pub(super) struct WriteQueue {
 struct WindowedQueue {
     waiting: FairQueue,
     window: SendWindow,
-    /// The cost of the writes that the replica has.
-    sent_cost: usize,
 }
 
 impl WindowedQueue {
     fn new(quota_bytes: u64) -> Self {
         let max_cost = usize::try_from(quota_bytes / QUOTA_DIVISOR).unwrap_or(usize::MAX);
         let window = SendWindow::new(MIN_WINDOW_COST, max_cost.clamp(1, STEP_COST));
-        Self { waiting: FairQueue::default(), window, sent_cost: 0 }
+        Self { waiting: FairQueue::default(), window }
     }
 
     fn has_room(&self) -> bool {
-        self.sent_cost < self.window.size()
+        self.window.room() > 0
     }
 
     /// Returns since when the next write has waited, if it may leave now.
@@ -111,7 +109,7 @@ impl WriteQueue {
             && queue.has_room()
             && queue.waiting.len() == 0
         {
-            queue.sent_cost += request.cost;
+            queue.window.on_sent(request.cost);
             return Some(request);
         }
         let flow =
@@ -184,9 +182,7 @@ impl WriteQueue {
                 continue;
             }
             match self.windowed(request.cost) {
-                Some(queue) if queue.has_room() => {
-                    queue.sent_cost += request.cost;
-                }
+                Some(queue) if queue.has_room() => queue.window.on_sent(request.cost),
                 None if is_large => self.has_sent_large = true,
                 _ => {
                     self.waiting(request.cost).push(request, flow);
@@ -214,9 +210,9 @@ impl WriteQueue {
     /// Records that the replica has responded to a request.
     pub(super) fn on_response(&mut self, request: &PendingRequest, response: &Response) {
         let Some(queue) = self.windowed(request.cost) else { return self.has_sent_large = false };
-        queue.sent_cost -= request.cost;
-        if matches!(response, Response::Applied(_)) {
-            queue.window.on_delivered(request.cost);
+        match response {
+            Response::Applied(_) => queue.window.on_delivered(request.cost),
+            _ => queue.window.on_failed(request.cost),
         }
     }
 

@@ -124,6 +124,16 @@ impl Message {
         self.0.msg_type == MessageType::MsgAppend
     }
 
+    /// Returns whether an append begins with an entry that a quorum already has.
+    pub fn has_committed_entries(&self) -> bool {
+        self.0.entries.first().is_some_and(|entry| entry.index <= self.0.commit)
+    }
+
+    /// Turns an append into an empty one, whose response tells the leader where the log ends.
+    pub fn remove_entries(&mut self) {
+        self.0.take_entries();
+    }
+
     /// Returns whether messages with this first byte are rare in normal operation.
     #[cfg(any(test, feature = "internals"))]
     pub fn is_rare_kind(first: u8) -> bool {

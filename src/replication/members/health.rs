@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use super::super::Replica;
+use super::super::disk::{DiskRoom, peer_room};
 use super::super::envelope::EnvelopeBody;
 use crate::codec::impl_encode;
 use crate::ids::{Index, NodeId, Term};
@@ -38,10 +39,13 @@ struct MemberProgress {
     promotion_delay: Option<PromotionDelay>,
     /// See [`PeerInfo::absence`](super::super::peers::PeerInfo::absence). In nanoseconds.
     absence: u64,
+    is_disk_full: bool,
 }
 
 impl_encode!(struct ProgressReport { members });
-impl_encode!(struct MemberProgress { acknowledged, lag, silence, promotion_delay, absence });
+impl_encode!(struct MemberProgress {
+    acknowledged, lag, silence, promotion_delay, absence, is_disk_full
+});
 
 impl ProgressReport {
     pub fn is_valid(&self) -> bool {
@@ -311,6 +315,11 @@ impl Replica {
                 silence: last_heard.map(|at| nanos(self.cx.now.since(at))),
                 promotion_delay: self.promotion_delay(member),
                 absence: if is_leader { 0 } else { nanos(peer.absence) },
+                is_disk_full: if is_leader {
+                    self.disk.is_full()
+                } else {
+                    peer_room(&self.cx, member.id) < DiskRoom::Data
+                },
             };
             Some((member.id, progress))
         };
@@ -372,6 +381,7 @@ impl Replica {
                 lag: progress.and_then(|it| it.lag),
                 last_heard: silence.map(|silence| silence.saturating_add(age)),
                 promotion_delay,
+                is_disk_full: progress.is_some_and(|it| it.is_disk_full),
             }
         };
         let (version, leader) = (members.version(), self.cx.role.leader);

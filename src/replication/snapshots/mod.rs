@@ -215,8 +215,11 @@ impl Snapshots {
             && mvcc.is_gc_complete();
         // The last snapshot may have lacked room for a rewrite, or have ended within a segment. It
         // may also have kept an older one for a transfer.
-        let pause =
-            cx.settings.stall_timeout() * if has_freed || self.log_bytes > 0 { 1 } else { 6 };
+        let pause = match self.log_bytes {
+            bytes if bytes >= margin / 32 => cx.settings.election,
+            0 if !has_freed => cx.settings.stall_timeout() * 6,
+            _ => cx.settings.stall_timeout(),
+        };
         self.is_cleanup_due |= self.log_bytes.max(self.unsaved_value_bytes(mvcc)) >= margin / 4
             || (has_freed && mvcc.collected() != self.collected && age >= cx.settings.election)
             || (space >= DiskSpace::Low && age >= pause);

@@ -25,6 +25,8 @@ use crate::mvcc::{
 pub struct CatchUp {
     /// The size of the records in the files of the sender. This member needs at most as much room.
     pub sender_bytes: u64,
+    /// The size of the records in the files of this member at the start, if it had a state.
+    own_bytes: Option<u64>,
     dir: Arc<HistoryDir>,
     header: SnapshotHeader,
     list: RecordList,
@@ -66,6 +68,7 @@ impl CatchUp {
         let own = base.into_iter().flat_map(PinnedHistory::all_records).map(Record::position);
         Ok(Self {
             sender_bytes: 0,
+            own_bytes: base.and_then(PinnedHistory::files).map(|files| files.record_bytes()),
             dir: Arc::clone(dir),
             header,
             list,
@@ -77,6 +80,11 @@ impl CatchUp {
             writer: HistoryWriter::new(dir),
             pages: RecordPages::default(),
         })
+    }
+
+    /// Returns whether this member has a state, and the received one is larger.
+    pub fn enlarges_state(&self) -> bool {
+        self.own_bytes.is_some_and(|own| self.sender_bytes > own)
     }
 
     /// Returns the first `max` positions that are missing. Empty if the snapshot is complete.

@@ -330,7 +330,7 @@ impl Wal {
         })
     }
 
-    /// Returns the free space of the disk, and makes the log frugal if that is below `ample_bytes`.
+    /// Returns the free space of the disk. Below `ample_bytes`, the log keeps no spare files.
     pub fn measure_space(&mut self, ample_bytes: u64) -> u64 {
         let free = free_bytes(&*self.config.vfs, &self.config.dir);
         self.is_low_on_space = free < ample_bytes;

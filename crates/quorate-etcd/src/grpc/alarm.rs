@@ -4,6 +4,7 @@
 //! that there is none, so the alarm starts and ends at the same log position on all members.
 
 use bytes::Bytes;
+use quorate::members::MemberList;
 use quorate::txn::TxnOps;
 use quorate::{Compare, Header, KeyRange, Node, NodeId, Store};
 
@@ -22,11 +23,17 @@ pub async fn alarms(node: &Node) -> quorate::Result<Vec<NodeId>> {
     Ok(members_of(node.store().attributes().list_local(PREFIX).await?.iter().map(|it| &it.0)))
 }
 
-/// Adds this member to a list of alarms while full disks make it reject data.
-pub(super) fn with_full_disk(mut members: Vec<NodeId>, node: &quorate::Status) -> Vec<NodeId> {
-    let is_full = node.disk_full || node.majority_disk_full;
-    members.extend(Some(node.id).filter(|id| is_full && !members.contains(id)));
-    members
+/// Adds the members whose disks are full to a list of alarms. Those alarms end by themselves.
+pub(super) fn with_full_disks(
+    mut alarms: Vec<NodeId>,
+    node: &quorate::Status,
+    list: &MemberList,
+) -> Vec<NodeId> {
+    for member in &list.members {
+        let is_full = if member.id == node.id { node.disk_full } else { member.is_disk_full };
+        alarms.extend(Some(member.id).filter(|id| is_full && !alarms.contains(id)));
+    }
+    alarms
 }
 
 /// Returns the key and the value of the attribute that is the alarm of a member.

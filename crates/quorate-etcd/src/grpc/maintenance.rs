@@ -8,7 +8,7 @@ use quorate::members::MemberRole;
 use quorate::{ErrorKind, NodeId, Revision};
 use tonic::{Request, Response, Status};
 
-use super::alarm::{disarm_alarm, raise_alarm, with_full_disk};
+use super::alarm::{disarm_alarm, raise_alarm, with_full_disks};
 use super::auth::{RpcCaller, UserRights};
 use super::error::{EtcdError, status};
 use super::{
@@ -37,7 +37,8 @@ impl Maintenance for Services {
                 };
                 let members = caller.read(|_| async { Ok(list().await?) }).await;
                 let node = self.node.status();
-                with_full_disk(none_if_diverged(&node, members)?, &node)
+                let all = self.node.members().list_local().await.map_err(status)?;
+                with_full_disks(none_if_diverged(&node, members)?, &node, &all)
             }
             (_, AlarmType::Nospace) => {
                 let change = caller.write(|rights| async move {
@@ -71,7 +72,7 @@ impl Maintenance for Services {
         let members = self.node.members().list_local().await.map_err(status)?;
         let node = self.node.status();
         let alarms = none_if_diverged(&node, alarms(&self.node).await).map_err(status)?;
-        let alarms = with_full_disk(alarms, &node);
+        let alarms = with_full_disks(alarms, &node, &members);
         let corrupt =
             node.divergence_alarm.then(|| format!("memberID:{} alarm:CORRUPT ", node.id.get()));
         let leader = visible_leader(&node);

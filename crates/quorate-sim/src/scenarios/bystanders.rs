@@ -253,32 +253,29 @@ fn nearly_full_disks_recover_after_a_deletion() {
     }
 }
 
-/// DUR-23
+/// DUR-23. With odd seeds, a second disk fills up while the first member lags.
 #[test]
 fn a_member_with_a_smaller_disk_returns_after_a_deletion() {
     for seed in 0..repetitions(40) {
-        let small = |config: Config| {
-            config
-                .segment_bytes(64 << 10)
-                .max_request_bytes(16 << 10)
-                .snapshot_count(100)
-                .snapshot_catchup_entries(10)
-        };
+        let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(32 << 10);
         let mut it = Neighborhood::new(seed, |builder| builder.config(small));
-        let disk = it.cluster.shared.world.lock().nodes[0].disk.clone();
-        disk.set_capacity(Some(disk.used() + (2 << 20) + it.rng.below(50_000)));
-        let (full, store) = (it.members().remove(0), it.members().remove(1));
+        let disks = [0, 1].map(|at| it.cluster.shared.world.lock().nodes[at].disk.clone());
+        for (disk, kib) in disks.iter().zip([2_000, if seed % 2 == 0 { 99_999 } else { 3_000 }]) {
+            disk.set_capacity(Some(disk.used() + (kib << 10) + it.rng.below(50_000)));
+        }
+        let (full, store) = (it.members().remove(0), it.members().remove(2));
         it.hold(&store, SECOND * 10);
-        for at in 0..200 + it.rng.below(100) {
-            store.put(format!("data/{at:03}"), vec![7; 10_000]).wait().unwrap();
-            it.run(SECOND / 20);
+        for at in 0..160 + it.rng.below(50) {
+            let put = store.put(format!("data/{at:03}"), vec![7; 20_000]).wait();
+            assert!(put.as_ref().err().is_none_or(quorate::Error::is_no_space), "{put:?}");
+            it.run(SECOND / 10);
         }
         assert!(full.put("k", "").wait().unwrap_err().is_no_space(), "seed {seed}");
-        let deleted = store.delete("data/050".."data0").wait().unwrap();
+        let deleted = store.delete("data/020".."data0").wait().unwrap();
         store.compact(deleted.header.revision).wait().unwrap();
-        it.repeat((1, SECOND / 5), move || store.put("k", ""), |_| false);
         it.run(SECOND * 120);
-        full.put("k", "").wait().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let put = full.put("k", "").wait();
+        assert!(put.is_ok(), "seed {seed}: {put:?} with the files {:?}", disks[0].paths());
         it.finish();
     }
 }

@@ -12,7 +12,7 @@ pub use crate::entry::{
     ConfState, ConfStep, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,
 };
 pub use crate::error::ErrorKind;
-pub use crate::format::trial::{NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT, with_formats};
+pub use crate::format::trial::{NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT};
 pub use crate::ids::BootId;
 pub use crate::managed_lease::{
     LeaseReleases, ManagedLease, ManagedLeaseId, PendingDeletion, deadline,
@@ -276,4 +276,9 @@ pub fn with_name(config: Config, name: String) -> Config {
 
 pub fn with_data_dir(config: Config, data_dir: PathBuf) -> Config {
     Config { data_dir, ..config }
+}
+
+/// Makes a node behave like a release with this range.
+pub fn with_formats(config: crate::Config, formats: crate::FormatRange) -> crate::Config {
+    crate::Config { formats, ..config }
 }

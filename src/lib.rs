@@ -230,7 +230,7 @@
 //!      ├─ managed_lease    how long the holder of a lease can rely on it
 //!      └─ mvcc             keys, revisions and history
 //! ```
-// The only exception is in `storage/vfs/mapped.rs`.
+// The only exception is in `vfs/mapped.rs`.
 #![deny(unsafe_code)]
 #![cfg_attr(
     feature = "internals",
@@ -280,6 +280,7 @@ mod test_effort;
 mod time;
 mod transport;
 mod vec_map;
+mod vfs;
 mod waker_set;
 mod watch_hub;
 
@@ -296,8 +297,8 @@ pub use node::{
     Backup, BlockingCall, Halted, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node,
     Outage, Role, StateHash, Status,
 };
-pub use storage::vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 pub use transport::{Inbox, Lane, Peer, Transport};
+pub use vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 
 /// The content of a [`Backup`], for programs that convert it from or to another format.
 ///

@@ -42,6 +42,7 @@ pub(crate) mod operation;
 pub(crate) mod queue;
 #[expect(private_bounds, reason = "no user implements these traits")]
 mod read;
+mod read_completion;
 pub(crate) mod response;
 pub(crate) mod scope;
 mod session;
@@ -53,7 +54,6 @@ mod transact;
 pub(crate) mod txn;
 #[cfg(feature = "serde")]
 pub(crate) mod typed;
-mod values;
 pub(crate) mod watch;
 
 pub(crate) use self::members::changed_member;

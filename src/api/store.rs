@@ -13,9 +13,6 @@ use crate::api::{
     Watch, WatchSet, keep_alive, leases, revoke,
 };
 use crate::backend::{Backend, ConnectionState, Request};
-use crate::coordination::{
-    Barrier, DoubleBarrier, Election, Lock, PriorityQueue, Queue, RwLock, Semaphore,
-};
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{IntoBytes, KeyRange, Query};
@@ -244,62 +241,6 @@ impl Store {
     /// Opens a session, which is a lease that the node renews: see [`Session`](crate::Session).
     pub fn session(&self, ttl: Duration) -> OpenSession {
         Operation::request(self, OpenMethod::new(ttl))
-    }
-
-    /// Returns a queue whose items are consumed in order, each by one consumer.
-    ///
-    /// See [`Queue`].
-    #[must_use]
-    pub fn queue(&self, name: impl IntoBytes) -> Queue {
-        Queue::new(self, &name.into_bytes())
-    }
-
-    /// Returns a queue whose items are consumed by priority, the lowest number first.
-    ///
-    /// See [`PriorityQueue`].
-    #[must_use]
-    pub fn priority_queue(&self, name: impl IntoBytes) -> PriorityQueue {
-        PriorityQueue::new(self, &name.into_bytes())
-    }
-
-    /// Returns a lock that has one holder at a time: see [`Lock`].
-    pub fn lock(&self, name: impl IntoBytes) -> Lock {
-        Lock::new(self, name.into_bytes())
-    }
-
-    /// Returns a lock for several readers or one writer at a time: see [`RwLock`].
-    #[must_use]
-    pub fn rw_lock(&self, name: impl IntoBytes) -> RwLock {
-        RwLock::new(self, name.into_bytes())
-    }
-
-    /// Returns a lock that up to `permits` callers can hold at a time.
-    ///
-    /// See [`Semaphore`].
-    #[must_use]
-    pub fn semaphore(&self, name: impl IntoBytes, permits: usize) -> Semaphore {
-        Semaphore::new(self, name.into_bytes(), permits)
-    }
-
-    /// Returns a barrier, which blocks callers until it is released.
-    ///
-    /// See [`Barrier`].
-    #[must_use]
-    pub fn barrier(&self, name: impl IntoBytes) -> Barrier {
-        Barrier::new(self, name.into_bytes())
-    }
-
-    /// Returns a barrier that `count` participants enter together and leave together.
-    ///
-    /// See [`DoubleBarrier`].
-    #[must_use]
-    pub fn double_barrier(&self, name: impl IntoBytes, count: usize) -> DoubleBarrier {
-        DoubleBarrier::new(self, name.into_bytes(), count)
-    }
-
-    /// Returns an election, which has one leader at a time: see [`Election`].
-    pub fn election(&self, name: impl IntoBytes) -> Election {
-        Election::new(self, name.into_bytes())
     }
 
     /// Discards the versions that no read at `revision` or later needs: see [`Compact`].

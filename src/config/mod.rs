@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::Result;
-use crate::storage::vfs::{ContainedVfs, Vfs};
+use crate::vfs::{ContainedVfs, Vfs};
 
 pub use self::settings::Config;
 pub use self::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_text};

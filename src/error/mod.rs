@@ -408,13 +408,13 @@ impl Error {
 
     /// Returns whether a full disk or a lack of file descriptors is among the causes.
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.io_error().is_some_and(crate::storage::vfs::disk::is_exhausted)
+        self.io_error().is_some_and(crate::vfs::disk::is_exhausted)
             || self.inner_error().is_some_and(Self::is_exhausted)
     }
 
     /// Returns whether a full disk is among the causes.
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.find_cause().is_some_and(crate::storage::vfs::disk::is_full)
+        self.find_cause().is_some_and(crate::vfs::disk::is_full)
     }
 
     /// Returns the first of the causes that has this type.

@@ -6,13 +6,12 @@
 //! - The checksum of an envelope is inverted.
 //! - The head of a state snapshot, in a snapshot file and in a backup, is stored backwards.
 //!
-//! A node uses it only if a test has given it such a range with [`with_formats`].
+//! A node uses it only if a test has given it such a range with `with_formats`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{Format, FormatRange};
 use crate::codec::{Malformed, checksum};
-use crate::config::Config;
 
 /// The format that only tests have.
 pub const TRIAL_FORMAT: Format = after(FormatRange::SUPPORTED.newest);
@@ -29,11 +28,6 @@ const CHECKSUM_BYTES: usize = 4;
 
 pub(super) const fn after(format: Format) -> Format {
     Format(format.0 + 1)
-}
-
-/// Makes a node behave like a release with this range.
-pub fn with_formats(config: Config, formats: FormatRange) -> Config {
-    Config { formats, ..config }
 }
 
 /// Converts the end of a command from the format in its header, which has `header_bytes`.

@@ -10,8 +10,8 @@ use crate::error::Result;
 use crate::ids::ClusterId;
 use crate::storage::io_error;
 use crate::storage::stopped::{ReadOnlyVfs, StoppedDirs, check_is_backup};
-use crate::storage::vfs::{ContainedVfs, Disk, Vfs, absolute};
 use crate::sync::Mutex;
+use crate::vfs::{ContainedVfs, Disk, Vfs, absolute};
 
 type ProgressCallback = Arc<dyn Fn(InspectProgress) + Send + Sync>;
 

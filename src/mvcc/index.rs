@@ -25,7 +25,7 @@ use super::query::Order;
 use super::record::{Position, Record};
 use super::sizes::RecordSizes;
 use super::tree::{KeyTree, SPARSE_SLOTS, Visitor, Walk, WalkStop};
-use super::values::ValueFiles;
+use super::value_files::ValueFiles;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::KeyRange;

@@ -90,7 +90,7 @@
 //!
 //! A snapshot saves the records in history files. Beyond a budget, the oldest saved values then
 //! leave the memory (`evict.rs`), and their records become *stubs*. Keys and metadata always stay,
-//! so only a read that returns or compares such a value needs a file (`values.rs`).
+//! so only a read that returns or compares such a value needs a file (`value_files.rs`).
 //!
 //! # Invariants
 //!
@@ -139,7 +139,7 @@ mod sort;
 #[cfg(test)]
 pub mod tests;
 mod tree;
-mod values;
+mod value_files;
 mod view;
 mod write;
 
@@ -165,7 +165,7 @@ pub use self::range_set::RangeSet;
 pub use self::read::MvccReader;
 pub use self::record::{MAX_PINNED_VALUE_BYTES, Position, Record, RecordFields, RecordPages};
 pub use self::scan::RangeScan;
-pub use self::values::{
+pub use self::value_files::{
     FileDamage, KeyValues, MissingValues, ReadPattern, VALUE_BATCH_BYTES, ValueFiles,
 };
 pub use self::view::{MvccView, ReadError};

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use super::history::PinnedRecords;
-use super::values::{ReadPattern, VALUE_BATCH_BYTES, ValueFiles, check_whole};
+use super::value_files::{ReadPattern, VALUE_BATCH_BYTES, ValueFiles, check_whole};
 use super::{Mvcc, Position, Record};
 use crate::error::{Error, Result};
 use crate::ids::Revision;

@@ -14,7 +14,7 @@ use crate::mvcc::RecordPages;
 use crate::node::driver::{read_backup, snapshot_head};
 use crate::state_machine::{BackupHead, BackupVersion, StateSnapshot, encode_sections};
 use crate::storage;
-use crate::storage::vfs::{Disk, Vfs, absolute, parent_dir};
+use crate::vfs::{Disk, Vfs, absolute, parent_dir};
 
 /// A description of a backup file.
 ///

@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::mvcc::Record;
 use crate::state_machine::{BackupHead, BackupVersion, StateSnapshot, decode_sections};
 use crate::storage;
-use crate::storage::vfs::{Disk, absolute};
+use crate::vfs::{Disk, absolute};
 
 /// The reader of a node pauses each time it has returned this many bytes.
 const PAUSE_BYTES: usize = 256 << 10;

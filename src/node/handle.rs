@@ -19,10 +19,10 @@ use crate::membership::MemberState;
 use crate::remote::ClientServer;
 use crate::replication::Replica;
 use crate::state_machine::StateSnapshot;
-use crate::storage::vfs::absolute;
 use crate::sync::atomic::Ordering;
 use crate::time::Instant;
 use crate::transport::Transport;
+use crate::vfs::absolute;
 
 use super::backup::Backup;
 use super::backup_reader::BackupReader;

@@ -14,10 +14,10 @@ use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::membership::MAX_MEMBERS;
 use crate::remote::ClientServer;
-use crate::storage::vfs::{Disk, Vfs};
 use crate::sync::atomic::{AtomicUsize, Ordering};
 use crate::sync::{Mutex, thread};
 use crate::vec_map::{VecMap, VecSet};
+use crate::vfs::{Disk, Vfs};
 
 /// How long a member may take to become ready, or to stop.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -21,11 +21,11 @@ use crate::replication::io::Output;
 use crate::replication::members::SecretSeed;
 use crate::state_machine::{AttributesVersion, MachineLimits};
 use crate::storage::SnapshotStore;
-use crate::storage::vfs::absolute;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::channel::{self, Sender, TrySendError};
 use crate::sync::{Mutex, MutexGuard, OnceLock, Parker, Unparker};
 use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, SharedIds, Transport};
+use crate::vfs::absolute;
 use crate::waker_set::WakerSet;
 use crate::watch_hub::{NotifyBudget, WatchHub};
 

@@ -77,6 +77,7 @@ mod holder_keys;
 pub mod lease;
 mod lease_keys;
 mod member;
+mod needed_values;
 pub mod queue;
 mod response_codec;
 mod restriction;
@@ -85,7 +86,6 @@ mod state_snapshot;
 mod tests;
 pub mod txn;
 mod unfinished;
-mod values;
 
 use std::fmt;
 use std::sync::Arc;
@@ -107,10 +107,10 @@ pub use dedup::MAX_WINDOW;
 pub use holder_keys::is_entry_name;
 pub use lease_keys::LeaseKeys;
 pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membership, PendingChange};
+pub use needed_values::StubSearch;
 pub use restriction::{ClientStamp, Restriction};
 pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
-pub use values::StubSearch;
 
 use crate::codec::impl_encode;
 use crate::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};

@@ -11,7 +11,7 @@ use super::{corrupt_error, io_context};
 use crate::codec::ByteReader;
 use crate::error::Result;
 use crate::format::Format;
-use crate::storage::vfs::VfsFile;
+use crate::vfs::VfsFile;
 
 pub(super) type Magic = [u8; 8];
 

@@ -23,7 +23,7 @@ use crate::error::Result;
 use crate::format::Format;
 use crate::ids::{ClusterId, Incarnation, NodeId};
 use crate::membership::MAX_NAME_BYTES;
-use crate::storage::vfs::{OpenMode, Vfs};
+use crate::vfs::{OpenMode, Vfs};
 
 pub(super) const IDENTITY_FILE: &str = "identity";
 pub(super) const IDENTITY_TMP: &str = "identity.tmp";

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::storage::vfs::{Vfs, VfsLock};
+use crate::vfs::{Vfs, VfsLock};
 
 /// The name of the lock file. The file stays after the lock is released.
 pub(super) const LOCK_FILE: &str = "lock";

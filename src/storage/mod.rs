@@ -63,7 +63,6 @@ pub(crate) mod stopped;
 #[expect(clippy::cast_possible_truncation, reason = "the test values are small")]
 #[expect(clippy::disallowed_methods, reason = "prepares and inspects files on the real disk")]
 mod tests;
-pub(crate) mod vfs;
 mod wal;
 
 use std::fmt::Display;
@@ -74,7 +73,7 @@ use std::sync::Arc;
 use crate::entry::{Entry, HardState, LogPosition, Section, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Incarnation, Index, NodeId};
-use crate::storage::vfs::Vfs;
+use crate::vfs::Vfs;
 pub use file_header::DirFormat;
 pub use history::{CatchUp, HistoryStore, encode_records, list_sections, skip_lists};
 pub use identity::{Identity, IdentityFile};

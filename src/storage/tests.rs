@@ -13,7 +13,7 @@ use crate::format::Format;
 use crate::ids::{Revision, Term};
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::simulated_disk::disk::MemoryDisk;
-use crate::storage::vfs::Disk;
+use crate::vfs::Disk;
 
 pub(super) fn options(data_dir: &Path) -> StorageOptions {
     StorageOptions {

@@ -7,8 +7,8 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::batch::{previous_revision, take_batch};
+use super::event_loading::NoPage;
 use super::group::{CachedRead, IdleOutcome, Notifier, SharedWatchGroup, WatchGroup, WatcherSlot};
-use super::values::NoPage;
 use super::{EventCursor, MIN_PROGRESS_INTERVAL, ReadStep, WatchHub};
 use crate::error::Error;
 use crate::ids::Revision;

@@ -36,6 +36,7 @@
 
 mod batch;
 mod cursor;
+mod event_loading;
 mod group;
 mod matcher;
 mod remote;
@@ -43,7 +44,6 @@ mod schedule;
 mod source;
 #[cfg(test)]
 mod tests;
-mod values;
 mod watcher_list;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -51,16 +51,16 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+use self::event_loading::LoadingPages;
 use self::group::{NotifyRound, SharedWatchGroup, WatcherSlot};
 use self::matcher::Matcher;
 use self::schedule::ProgressSchedule;
-use self::values::LoadingPages;
 
 pub use self::cursor::{CursorOutput, WatchCanceller, WatchProgress, WatchSpec};
+pub use self::event_loading::ValueLoader;
 pub use self::group::{Notifier, NotifierQueue};
 pub use self::remote::{RemoteEnd, RemoteWatcher};
 pub use self::source::{EventCursor, WatchSource};
-pub use self::values::ValueLoader;
 use crate::application_code::contain_panic;
 use crate::error::Error;
 use crate::ids::Revision;

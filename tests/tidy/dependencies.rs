@@ -26,8 +26,6 @@ const MODULES: &[(&str, &[&str])] = &[
     // the public API uses only the interface to a backend, so it works on nodes and clients
     ("api", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend"]),
     ("coordination", &["base", "api"]),
-    // creates the handles of both modules
-    ("api/store", &["base", "mvcc", "backend", "api", "coordination"]),
     // includes `api`, because a member serves a client with ordinary calls
     (
         "remote",
@@ -94,7 +92,7 @@ const BASE: &[&str] = &[
     "membership",
     "sync",
     "transport",
-    "storage/vfs",
+    "vfs",
     "send_window",
     "vec_map",
     "waker_set",
@@ -112,12 +110,12 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["std::fs"],
-        &["src/storage/vfs/disk.rs", "crates/quorate-tcp/src/tls/files.rs"],
+        &["src/vfs/disk.rs", "crates/quorate-tcp/src/tls/files.rs"],
         "use Vfs for file access, so that tests can inject faults",
     ),
     (
         &["memmap2::", "unsafe"],
-        &["src/storage/vfs/mapped.rs"],
+        &["src/vfs/mapped.rs"],
         "one small file has all unsafe code, with the argument for its safety",
     ),
     (

@@ -150,7 +150,7 @@ const INTERNAL: &[&str] = &[
 ];
 
 /// The exceptions from [`INTERNAL`]: files and folders that define public types.
-const EXPORTED: &[&str] = &["src/mvcc/key_value.rs", "src/mvcc/keys.rs", "src/storage/vfs/"];
+const EXPORTED: &[&str] = &["src/mvcc/key_value.rs", "src/mvcc/keys.rs", "src/vfs/"];
 
 /// Finds files that define public functions and contain no example.
 fn check_examples(tree: &SourceTree) -> Vec<String> {

@@ -8,10 +8,10 @@ use crate::entry::{HardState, Section};
 use crate::error::Result;
 use crate::replication::members::{CreatedMember, MemberPlan, OldFiles};
 use crate::state_machine::{MachineLimits, StateMachine, StateSnapshot, decode_sections};
-use crate::storage::vfs::Vfs;
 use crate::storage::{
     self, Bootstrap, InitialSnapshot, LockedDirs, SnapshotFileId, SnapshotHeader, Wal,
 };
+use crate::vfs::Vfs;
 
 /// Returns the first state of a founder. This reads its backup, and changes no file.
 pub(super) fn first_state(vfs: &dyn Vfs, plan: &MemberPlan) -> Result<Option<StateMachine>> {

@@ -13,11 +13,11 @@ use crate::replication::envelope::EnvelopeAddress;
 use crate::replication::members::{DirectoryState, MemberPlan, SearchCause, SecretSeed};
 use crate::replication::{NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy};
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
-use crate::storage::vfs::Disk;
 use crate::storage::{
     DirLock, LockedDirs, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions,
 };
 use crate::time::Instant;
+use crate::vfs::Disk;
 
 use super::SnapshotWorker;
 use super::directory::{create_member, first_state};

@@ -1,4 +1,4 @@
-//! Tests the faults. `src/storage/vfs/tests.rs` compares the fault-free disk with a real disk.
+//! Tests the faults. `src/vfs/tests.rs` compares the fault-free disk with a real disk.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
-use super::values::StubValues;
+use super::stub_values::StubValues;
 use super::{
     CompareCondition, CompareOperator, CompareTarget, MAX_TXN_KEYS, OpCommand, TxnCommand,
 };

@@ -31,13 +31,13 @@ mod check;
 mod decide;
 mod read;
 mod run;
+mod stub_values;
 #[cfg(test)]
 mod tests;
-mod values;
 
 pub use self::read::RangeReads;
 pub(super) use self::run::{DeleteProgress, TxnRun};
-pub(super) use self::values::StubValues;
+pub(super) use self::stub_values::StubValues;
 
 use bytes::Bytes;
 

@@ -160,7 +160,7 @@ impl TxnRun {
         Ok(self.run_ops(step)?.map(CommandResponse::Txn))
     }
 
-    /// Runs a trial of the next step, which may examine `budget` keys. See `values.rs`.
+    /// Runs a trial of the next step, which may examine `budget` keys. See `stub_values.rs`.
     pub(in super::super) fn try_step(
         &self,
         view: &MvccView<'_>,

@@ -13,8 +13,8 @@ use super::file::span_len;
 use super::format::intact_frame;
 use crate::error::{Error, Result};
 
-use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
 use crate::vec_map::{VecMap, VecSet};
+use crate::vfs::{OpenMode, Vfs, VfsFile};
 
 /// The maximum number of files that stay open. With files of full size, these have 8 GiB.
 const MAX_OPEN_FILES: usize = 128;
@@ -95,7 +95,7 @@ impl HistoryDir {
     }
 
     pub(super) fn free_bytes(&self) -> u64 {
-        crate::storage::vfs::free_bytes(&*self.vfs, &self.dir)
+        crate::vfs::free_bytes(&*self.vfs, &self.dir)
     }
 
     /// Makes the names of all files durable.

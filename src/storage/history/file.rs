@@ -17,7 +17,7 @@ use crate::codec::ByteReader;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{FileDamage, Position, Record};
-use crate::storage::vfs::VfsFile;
+use crate::vfs::VfsFile;
 
 /// Blocks are read with one call if at most this many other bytes are between them.
 const MAX_GAP_BYTES: u64 = 8 << 10;

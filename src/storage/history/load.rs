@@ -13,7 +13,7 @@ use super::list::RecordList;
 use super::{HistoryFiles, SnapshotHeader};
 use crate::error::{Error, Result};
 use crate::mvcc::{Mvcc, Position, PositionCursor, Record, RecordPages};
-use crate::storage::vfs::VfsFile;
+use crate::vfs::VfsFile;
 
 /// Restores the store of a snapshot, with at most `budget` bytes of values in memory.
 ///

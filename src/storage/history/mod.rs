@@ -49,8 +49,8 @@ use crate::entry::Section;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{Mvcc, PinnedHistory, Record, ValueFiles};
-use crate::storage::vfs::Vfs;
 use crate::vec_map::VecMap;
+use crate::vfs::Vfs;
 
 /// The history files of one node. Clones share the same state.
 #[derive(Clone)]

@@ -12,7 +12,7 @@ use super::format::{
 use crate::codec::put_len;
 use crate::error::Result;
 use crate::mvcc::{Position, Record};
-use crate::storage::vfs::VfsFile;
+use crate::vfs::VfsFile;
 
 /// A file is synced after this many groups. A sync of the log on the same disk then waits for at
 /// most these bytes, not for the whole file.

@@ -25,7 +25,7 @@ use crate::entry::{Section, SnapshotMetadata};
 use crate::error::{Error, Result};
 use crate::format::Format;
 use crate::ids::{ClusterId, Revision};
-use crate::storage::vfs::VfsFile;
+use crate::vfs::VfsFile;
 
 const MAGIC: Magic = *b"QUORSNP\n";
 const PROLOGUE_BYTES: usize = 24;

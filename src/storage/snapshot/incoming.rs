@@ -8,7 +8,7 @@ use super::{SnapshotDigest, SnapshotDir, SnapshotHeader, SnapshotInfo, SnapshotR
 use crate::entry::{LogPosition, Section};
 use crate::error::{Error, Result};
 use crate::ids::{Index, Term};
-use crate::storage::vfs::{OpenMode, VfsFile};
+use crate::vfs::{OpenMode, VfsFile};
 
 /// The file to receive, as the sender announced it. `finish` checks the content against this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use super::ReadOnlyVfs;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::storage::identity::IDENTITY_FILE;
-use crate::storage::vfs::VfsFile;
+use crate::vfs::VfsFile;
 
 /// A damaged place in a data directory or a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -27,8 +27,8 @@ use super::{
 use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Index};
-use crate::storage::vfs::{OpenMode, Vfs, VfsLock};
 use crate::vec_map::VecSet;
+use crate::vfs::{OpenMode, Vfs, VfsLock};
 
 /// The directories of a stopped member. No node can open them while this value exists.
 pub struct StoppedDirs {

@@ -86,7 +86,7 @@ use super::{Identity, io_context, unless_exhausted};
 use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Index;
-use crate::storage::vfs::{Vfs, free_bytes};
+use crate::vfs::{Vfs, free_bytes};
 pub(super) use record::LogStart;
 pub(super) use recover::{RecoveredLog, UnreadLog, list, recover, recover_prefix};
 pub use segment::LogRoom;

@@ -30,7 +30,7 @@ use super::terms::EntryTerms;
 use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
 use crate::error::{Error, Result};
 use crate::ids::{COUNTER_LIMIT, Index, NodeId, Term};
-use crate::storage::vfs::{OpenMode, Vfs};
+use crate::vfs::{OpenMode, Vfs};
 
 /// The log as it was read from the disk.
 #[derive(Debug)]

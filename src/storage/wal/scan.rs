@@ -27,7 +27,7 @@ use super::segment::{ClosedSegment, RECORDS_OFFSET, SegmentHeader, rewrite_last_
 use super::tail::IntactTail;
 use crate::error::Result;
 use crate::ids::Index;
-use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
+use crate::vfs::{OpenMode, Vfs, VfsFile};
 
 /// The number of bytes per read.
 const WINDOW_BYTES: usize = 256 << 10;

@@ -23,7 +23,7 @@ use crate::entry::{Entry, LogPosition};
 use crate::error::{Error, ErrorKind, Result};
 use crate::format::Format;
 use crate::ids::{COUNTER_LIMIT, ClusterId, Incarnation, Index, NodeId, Term};
-use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
+use crate::vfs::{OpenMode, Vfs, VfsFile};
 
 /// The offset of the first record. The header is in an earlier page, so syncs do not rewrite it.
 pub(super) const RECORDS_OFFSET: u64 = 4096;

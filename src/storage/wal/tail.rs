@@ -17,7 +17,7 @@ use super::record::{self, ALIGN_BYTES, WalRecord};
 use super::segment::{self, RECORDS_OFFSET, SegmentHeader};
 use crate::entry::LogPosition;
 use crate::error::Result;
-use crate::storage::vfs::{OpenMode, Vfs, VfsFile};
+use crate::vfs::{OpenMode, Vfs, VfsFile};
 
 /// The number of bytes per read. It is small, because a failed read loses all of them.
 const WINDOW_BYTES: usize = 4096;

@@ -7,7 +7,7 @@ use super::super::stopped::DamageSink;
 use super::super::{Identity, corrupt_error, io_context};
 use super::segment::{self, SegmentHeader};
 use crate::error::Result;
-use crate::storage::vfs::{OpenMode, Vfs};
+use crate::vfs::{OpenMode, Vfs};
 
 /// The number of bytes per read.
 const WINDOW_BYTES: usize = 1 << 20;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use super::*;
 use crate::simulated_disk::disk::MemoryDisk;
 use crate::simulated_disk::rng::{Seed, SimRng};
-use crate::storage::vfs::Disk;
+use crate::vfs::Disk;
 
 #[test]
 fn the_real_disk_meets_the_requirements() {

@@ -9,8 +9,8 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use crate::storage::vfs::mapped::MappedFile;
-use crate::storage::vfs::{OpenMode, Vfs, VfsFile, VfsLock, parent_dir};
+use crate::vfs::mapped::MappedFile;
+use crate::vfs::{OpenMode, Vfs, VfsFile, VfsLock, parent_dir};
 
 /// The number of bytes that [`Disk::discard`] frees in one step.
 const TRUNCATE_STEP_BYTES: u64 = 8 << 20;

@@ -62,7 +62,7 @@ impl VfsFile for DirectFile {
 
 #[cfg(test)]
 mod tests {
-    use crate::storage::vfs::{Disk, OpenMode, Vfs};
+    use crate::vfs::{Disk, OpenMode, Vfs};
 
     #[test]
     fn reads_of_any_offset_and_length_return_the_content() {

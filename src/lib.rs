@@ -250,6 +250,7 @@
 mod agent;
 mod api;
 mod application_code;
+mod autopilot;
 mod backend;
 mod codec;
 mod config;

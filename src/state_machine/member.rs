@@ -100,7 +100,7 @@ impl Membership {
         Self { by_id, ..Self::default() }
     }
 
-    pub(super) fn from_genesis(genesis: &Genesis) -> Self {
+    pub(crate) fn from_genesis(genesis: &Genesis) -> Self {
         let Genesis { members, metadata, min_voters, secret, .. } = genesis;
         let mut new = Self {
             version: metadata.index,

@@ -17,9 +17,19 @@ const MODULES: &[(&str, &[&str])] = &[
     // requests and responses contain types of the core, and reads use an `MvccReader`
     ("backend", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease"]),
     ("agent", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend"]),
+    ("autopilot", &["base", "state_machine"]),
     (
         "replication",
-        &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend", "agent"],
+        &[
+            "base",
+            "autopilot",
+            "mvcc",
+            "state_machine",
+            "watch_hub",
+            "managed_lease",
+            "backend",
+            "agent",
+        ],
     ),
     // history files contain records
     ("storage", &["base", "mvcc"]),
@@ -198,6 +208,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
 /// The modules that decide what to do, and perform no I/O.
 const CORE: &[&str] = &[
     "src/agent/",
+    "src/autopilot/",
     "src/managed_lease/",
     "src/mvcc/",
     "src/replication/",

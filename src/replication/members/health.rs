@@ -1,15 +1,15 @@
-//! What the leader knows about each member, and what it does by itself with this knowledge.
+//! What the leader observes about each member.
 //!
-//! The leader promotes learners that have caught up, and removes members that stay silent or whose
-//! invitations have expired. It also reports its measurements to all members. They need them to
-//! list the members, to continue as the next leader, and to recognize an old copy of a data
-//! directory while the leader is down.
+//! The [`Autopilot`] derives changes of the members from these observations. The leader also
+//! reports them to all members, which need them to list the members, to continue as the next
+//! leader, and to recognize an old copy of a data directory while the leader is down.
 
 use std::time::Duration;
 
 use super::super::Replica;
 use super::super::disk::{DiskRoom, peer_room};
 use super::super::envelope::EnvelopeBody;
+use crate::autopilot::{Autopilot, AutopilotSettings, MemberObservation};
 use crate::codec::impl_encode;
 use crate::ids::{Index, NodeId, Term};
 use crate::membership::{MAX_LISTED_MEMBERS, MemberInfo, MemberList, MemberRole, PromotionDelay};
@@ -97,9 +97,7 @@ impl Replica {
     pub(in crate::replication) fn watch_members(&mut self) {
         self.count_silent_ticks();
         self.measure_learners();
-        if let Some(change) = self.due_change() {
-            self.request_change(change);
-        }
+        self.request_due_change();
         self.raise_format_if_due();
         if self.cx.now >= self.health.next_report_at && self.machine.members().len() > 1 {
             let interval = self.cx.settings.election / REPORTS_PER_TIMEOUT;
@@ -163,105 +161,47 @@ impl Replica {
         last_heard.is_some_and(|at| self.cx.now.since(at) < self.cx.settings.election)
     }
 
-    /// Returns why a member is not a voter yet. `None` for a voter, and if its promotion is due.
-    fn promotion_delay(&self, member: &Member) -> Option<PromotionDelay> {
-        let (members, delay) = (self.machine.members(), self.cx.settings.promotion_delay);
-        let since = self.health.learners.get(&member.id).and_then(|round| round.keeps_up_since);
-        Some(match since {
-            _ if !member.learner => return None,
-            _ if member.incarnation.is_none() => PromotionDelay::NotStarted,
-            _ if !self.cx.is_leader() || !self.is_responding(member.id) => {
-                PromotionDelay::Unreachable
-            }
-            None => PromotionDelay::CatchingUp,
-            Some(_) if member.stays_learner => PromotionDelay::Manual,
-            // An open cluster may be about to elect a leader, and this one must then give way.
-            Some(_) if self.awaited_cluster().is_some() => PromotionDelay::Stabilizing,
-            // Below the minimum, the cluster needs the voter at once.
-            Some(_) if self.working_voters(member) < members.min_voters() => return None,
-            Some(since) if self.cx.now.since(since) < delay => PromotionDelay::Stabilizing,
-            // The silent voter may only be restarting.
-            Some(_)
-                if self.voter_to_displace(member).is_some_and(|(absence, _)| absence < delay) =>
-            {
-                PromotionDelay::Stabilizing
-            }
-            Some(_) => return None,
-        })
-    }
-
-    /// Returns the silent voter whose place a new replica takes, and for how long it is absent.
-    ///
-    /// If both voted, a rolling replacement with new names would lose the quorum, although it
-    /// waits until each new replica is ready.
-    fn voter_to_displace(&self, learner: &Member) -> Option<(Duration, NodeId)> {
-        let members = self.machine.members();
-        let may_displace = self.cx.settings.autopilot
-            && learner.has_joined_itself
-            && learner.replaces.is_none()
-            && members.voter_count() >= members.min_voters();
-        let is_replaced = |id| members.iter().any(|member| member.replaces == Some(id));
-        let voters = members.iter().filter(|it| may_displace && !it.learner && !is_replaced(it.id));
-        let absence =
-            |id| self.cx.peers.by_id.get(&id).filter(|it| it.is_lost).map(|it| it.absence);
-        voters.filter_map(|voter| Some((absence(voter.id)?, voter.id))).max()
-    }
-
-    /// Returns the number of voters, without the former member of a replica that has healed.
-    fn working_voters(&self, learner: &Member) -> usize {
-        let is_lost = |id: NodeId| learner.has_joined_itself && self.cx.peers.is_lost(id);
-        let voters = self.machine.members().iter().filter(|member| !member.learner);
-        voters.filter(|voter| !(learner.replaces == Some(voter.id) && is_lost(voter.id))).count()
-    }
-
-    /// Returns the next change that the leader requests by itself.
-    fn due_change(&mut self) -> Option<MemberChange> {
-        let members = self.machine.members();
-        if members.pending().is_some() || self.changes.is_requesting {
-            return None;
-        }
-        if let Some(id) = members.iter().find_map(|it| it.replaces.filter(|_| !it.learner)) {
-            return Some(MemberChange::Remove { id });
-        }
-        let is_ready = |member: &&Member| member.learner && self.promotion_delay(member).is_none();
-        if let Some(learner) = members.iter().find(is_ready) {
-            let (id, evicts) = (learner.id, self.voter_to_displace(learner).map(|(_, id)| id));
-            // If the promotion is refused, the learner must prove itself again.
-            self.health.learners.remove(&id);
-            evicts.into_iter().for_each(|id| self.report_eviction(id));
-            return Some(MemberChange::Promote { id, is_automatic: true, evicts });
-        }
-        if let Some(id) = self.member_to_evict() {
-            self.report_eviction(id);
-            return Some(MemberChange::Evict { id });
-        }
-        let is_expired =
-            |seen: &Instant| self.cx.now.since(*seen) >= self.cx.settings.invitation_ttl;
-        let (&(id, invited_at), _) =
-            self.health.invitations.iter().find(|(_, it)| is_expired(it))?;
-        Some(MemberChange::Expire { id, invited_at })
-    }
-
-    fn report_eviction(&self, id: NodeId) {
-        let peer = self.cx.peers.name(id);
-        self.cx.report(move |cluster, member| {
-            tracing::warn!(%cluster, member, peer, %id, "removing a member that stays silent");
-        });
-    }
-
-    /// Returns a member that has been silent for `remove_after`, and that the cluster can spare.
-    fn member_to_evict(&self) -> Option<NodeId> {
-        let (members, settings) = (self.machine.members(), &self.cx.settings);
-        let has_spare_voter = members.voter_count() > members.min_voters();
-        let is_due = |member: &&Member| {
-            let peer = self.cx.peers.by_id.get(&member.id);
-            // A permanent learner is never removed, because it would return as a voter.
-            member.incarnation.is_some()
-                && !member.stays_learner
-                && (member.learner || has_spare_voter)
-                && peer.is_some_and(|peer| peer.is_lost && peer.absence >= settings.remove_after)
+    /// Returns the policy of this leader, with its current observations.
+    fn autopilot(&self) -> Autopilot<'_> {
+        let Self { cx, health, .. } = self;
+        let observe = |&Member { id, invited_at, .. }: &Member| {
+            let current_since = health.learners.get(&id).and_then(|round| round.keeps_up_since);
+            let observation = MemberObservation {
+                is_responding: self.is_responding(id),
+                absence: cx.peers.by_id.get(&id).filter(|it| it.is_lost).map(|it| it.absence),
+                current_for: current_since.map(|at| cx.now.since(at)),
+                invited_for: health.invitations.get(&(id, invited_at)).map(|at| cx.now.since(*at)),
+            };
+            (id, observation)
         };
-        members.iter().find(is_due).filter(|_| settings.autopilot).map(|member| member.id)
+        Autopilot {
+            settings: AutopilotSettings {
+                evicts: cx.settings.autopilot,
+                promotion_delay: cx.settings.promotion_delay,
+                remove_after: cx.settings.remove_after,
+                invitation_ttl: cx.settings.invitation_ttl,
+            },
+            members: self.machine.members(),
+            observations: self.machine.members().iter().map(observe).collect(),
+            awaits_other_cluster: self.awaited_cluster().is_some(),
+        }
+    }
+
+    fn request_due_change(&mut self) {
+        let change = self.autopilot().next_change();
+        let Some(change) = change.filter(|_| !self.changes.is_requesting) else { return };
+        if let MemberChange::Promote { id, .. } = &change {
+            // If the promotion is refused, the learner must prove itself again.
+            self.health.learners.remove(id);
+        }
+        if let MemberChange::Promote { evicts: Some(id), .. } | MemberChange::Evict { id } = change
+        {
+            let peer = self.cx.peers.name(id);
+            self.cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, peer, %id, "removing a member that stays silent");
+            });
+        }
+        self.request_change(change);
     }
 
     /// Warns if the cluster has another minimum number of voters than the setting of this node.
@@ -302,7 +242,7 @@ impl Replica {
     }
 
     fn progress_report(&self) -> ProgressReport {
-        let commit = self.consensus.status().commit;
+        let (commit, autopilot) = (self.consensus.status().commit, self.autopilot());
         let progress = |member: &Member| {
             let peer = self.cx.peers.by_id.get(&member.id)?;
             let acknowledged = peer.acknowledged.max(self.consensus.acknowledged(member.id));
@@ -313,7 +253,7 @@ impl Replica {
                 acknowledged,
                 lag: is_known.then(|| commit.get().saturating_sub(acknowledged.0.get())),
                 silence: last_heard.map(|at| nanos(self.cx.now.since(at))),
-                promotion_delay: self.promotion_delay(member),
+                promotion_delay: autopilot.promotion_delay(member),
                 absence: if is_leader { 0 } else { nanos(peer.absence) },
                 is_disk_full: if is_leader {
                     self.disk.is_full()

@@ -11,7 +11,7 @@
 //! | `strangers.rs` | what the hellos of a node that is not a member can achieve |
 //! | `admission.rs` | what this node concludes from these responses |
 //! | `obstacle.rs` | why this node takes no part, in words |
-//! | `health.rs` | the leader measures all members, and promotes and removes them |
+//! | `health.rs` | the leader observes all members for the policy in `autopilot/` |
 //! | `changes.rs` | the leader carries out or refuses a requested change |
 //! | `upgrade.rs` | the leader raises the format, and this node follows it or halts |
 //!

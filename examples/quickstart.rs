@@ -69,7 +69,10 @@ fn main() -> Result<(), BoxError> {
     for node in &nodes {
         compare(&node.store(), &files)?;
         let status = node.status();
-        println!("{}, {}: all {} keys are as imported", status.name, status.role, status.keys);
+        println!(
+            "{}, {}: all {} keys are as imported",
+            status.name, status.raft.role, status.store.keys
+        );
     }
     Ok(())
 }
@@ -112,7 +115,7 @@ fn import(files: &BTreeMap<Vec<u8>, Vec<u8>>, nodes: &mut Vec<Node>) -> Result<u
         }
         drop(sender);
         results.iter().take(all.len() / 2).collect::<quorate::Result<()>>()?;
-        let leads = |node: &Node| node.status().role == Role::Leader;
+        let leads = |node: &Node| node.status().raft.role == Role::Leader;
         let leader = nodes.iter().position(leads).unwrap_or_default();
         println!("halfway: dropping {} without warning", NAMES[leader]);
         let started = Instant::now();

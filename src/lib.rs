@@ -295,8 +295,8 @@ pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
 #[cfg(feature = "test-util")]
 pub use node::LocalCluster;
 pub use node::{
-    Backup, BlockingCall, Halted, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node,
-    Outage, Role, StateHash, Status,
+    Backup, BlockingCall, CheckStatus, DiskStatus, Halted, LinkCounts, LinkFaults, LocalEndpoint,
+    LocalNetwork, Node, Outage, RaftStatus, Role, StateHash, Status, StoreStatus, TrafficStatus,
 };
 pub use transport::{Inbox, Lane, Peer, Transport};
 pub use vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};

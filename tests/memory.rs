@@ -61,13 +61,17 @@ fn overwrite_and_compact(store: &Store, puts: usize) {
 /// Fails unless the memory of the process falls to the sum of the members' limits.
 #[track_caller]
 fn wait_for_limit(cluster: &LocalCluster) {
-    let limit = |status: &Status| status.data_bytes * 3 / 2 + status.versions * 130 + (32 << 20);
+    let limit = |status: &Status| {
+        status.store.data_bytes * 3 / 2 + status.store.versions * 130 + (32 << 20)
+    };
     let deadline = Instant::now() + MINUTE;
     loop {
         let nodes = cluster.running().into_iter().map(|member| cluster.node(member).unwrap());
         let statuses: Vec<Status> = nodes.map(|node| node.status()).collect();
         let (used, limit) = (used_bytes(), statuses.iter().map(limit).sum::<u64>());
-        if used <= limit && statuses.iter().all(|status| status.collected == status.compacted) {
+        if used <= limit
+            && statuses.iter().all(|status| status.store.collected == status.store.compacted)
+        {
             return;
         }
         assert!(Instant::now() < deadline, "{used} bytes are in use (limit {limit})");

@@ -239,8 +239,8 @@ define_config! {
     ///
     /// A member that differs from a majority of the voters stops serving, and continues as a new
     /// member with the state of the leader. Without a majority for one hash, no data is replaced:
-    /// see [`Status::divergence_alarm`](crate::Status::divergence_alarm). A check adds one log
-    /// entry, and reads no keys. The leader also starts one before it sends a snapshot.
+    /// see [`CheckStatus::divergence_alarm`](crate::CheckStatus::divergence_alarm). A check adds
+    /// one log entry, and reads no keys. The leader also starts one before it sends a snapshot.
     ///
     /// With zero, this member starts no checks and ignores their results. Use the same value on all
     /// members. Default: 1 minute. Minimum: [`election_timeout`](Self::election_timeout), or zero.
@@ -328,7 +328,7 @@ define_config! {
     /// Sets the size of each log file.
     ///
     /// The disk space of old entries is freed one file at a time. A member also keeps four times
-    /// this size free on its [disk](crate::Status::disk_full), but at most 16 MiB.
+    /// this size free on its [disk](crate::DiskStatus::is_full), but at most 16 MiB.
     /// Default: 16 MiB. Minimum: 64 KiB. Maximum: 1 GiB.
     segment_bytes(u64): u64 = 16 << 20, range (64 << 10, 1 << 30);
 
@@ -398,9 +398,8 @@ define_config! {
     /// history may use more than a sixteenth of the [quota](Self::quota_bytes) only if the live
     /// data leaves enough space.
     ///
-    /// A member whose [disk](crate::Status::disk_full) is nearly full compacts further. To keep all
-    /// history, set [`retain_all`](Self::retain_all) instead.
-    /// Default: 64 MiB. Minimum: 64 KiB.
+    /// A member whose [disk](crate::DiskStatus::is_full) is nearly full compacts further. To keep
+    /// all history, set [`retain_all`](Self::retain_all) instead. Default: 64 MiB. Minimum: 64 KiB.
     retain_bytes(u64): Option<u64> = None, range (64 << 10, u64::MAX);
 
     /// Sets whether all history is kept until you compact it.
@@ -420,11 +419,12 @@ define_config! {
     /// exceed it by an eighth, so that a process can hold a lock while it frees space.
     ///
     /// The live data are the current versions of all live keys:
-    /// [`Status::live_bytes`](crate::Status::live_bytes). The history does not count, because it is
-    /// compacted when the live data needs its space. With [`retain_all`](Self::retain_all), the
-    /// history counts too. Values count whether they are in memory or only on disk, so the quota
-    /// can exceed the memory: see [`value_memory_bytes`](Self::value_memory_bytes). All keys stay
-    /// in memory. The index, which takes about 100 bytes for each key, and leases are not included.
+    /// [`StoreStatus::live_bytes`](crate::StoreStatus::live_bytes). The history does not count,
+    /// because it is compacted when the live data needs its space. With
+    /// [`retain_all`](Self::retain_all), the history counts too. Values count whether they are in
+    /// memory or only on disk, so the quota can exceed the memory: see
+    /// [`value_memory_bytes`](Self::value_memory_bytes). All keys stay in memory. The index, which
+    /// takes about 100 bytes for each key, and leases are not included.
     ///
     /// Each member checks its own size before it proposes a write. Writes that are already proposed
     /// are still applied, so the size can exceed the quota slightly.

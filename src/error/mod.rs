@@ -334,9 +334,9 @@ impl Error {
     /// frees space after it has been compacted.
     ///
     /// Writes also fail if the disk of this member is full, which
-    /// [`Status::disk_full`](crate::Status::disk_full) shows, or if no majority of the members has
-    /// room on its disk. On a node, such an error has an [`io_error`](Self::io_error). Deletions,
-    /// compactions and locks still work, unless other files have taken the last space.
+    /// [`DiskStatus::is_full`](crate::DiskStatus::is_full) shows, or if no majority of the members
+    /// has room on its disk. On a node, such an error has an [`io_error`](Self::io_error).
+    /// Deletions, compactions and locks still work, unless other files have taken the last space.
     pub fn is_no_space(&self) -> bool {
         self.0.kind == ErrorKind::NoSpace
     }

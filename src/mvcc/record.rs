@@ -77,9 +77,9 @@ const OVERHEAD_BYTES: usize = 40;
 ///
 /// A tombstone has no age, no updates, no lease and an empty value.
 ///
-/// A record is *whole*, or a *stub*, whose value is in a history file (`value_files.rs`). In a stub, the
-/// highest bit of `key at` is set, and the value is replaced by its length and its CRC, in 4 bytes
-/// each. Both forms have the same [`size`](Self::size) and [`digest`](Self::digest).
+/// A record is *whole*, or a *stub*, whose value is in a history file (`value_files.rs`). In a
+/// stub, the highest bit of `key at` is set, and the value is replaced by its length and its CRC,
+/// in 4 bytes each. Both forms have the same [`size`](Self::size) and [`digest`](Self::digest).
 ///
 /// Records are stored one after the other in [`RecordPages`], because separate allocations would
 /// take some 30 bytes more each. A `Record` refers to its page, and takes two words.

@@ -288,9 +288,10 @@ impl Node {
     /// Saves the whole current state of this member to a file, from which a new cluster can start.
     ///
     /// To start the new cluster, use [`found_from`](Self::found_from). The backup contains the log
-    /// up to [`Status::applied`]. This includes every write that this member has acknowledged.
-    /// Writes through other members may be missing if this member has not received them yet, so do
-    /// not back up a member that is disconnected from the others. Writes continue meanwhile.
+    /// up to [`applied`](crate::RaftStatus::applied). This includes every write that this member
+    /// has acknowledged. Writes through other members may be missing if this member has not
+    /// received them yet, so do not back up a member that is disconnected from the others. Writes
+    /// continue meanwhile.
     ///
     /// The calling thread writes and syncs a temporary file, and then renames it to `path`, where
     /// it replaces any existing file. The directory must exist. Only the owner of the file can read

@@ -471,7 +471,7 @@ impl LocalClusterShared {
     fn wait_leader(&self, timeout: Duration) -> Result<usize> {
         let clock = NodeClock::start();
         let deadline = clock.now().after(timeout);
-        let leads = |node: &Node| node.status().role == Role::Leader;
+        let leads = |node: &Node| node.status().raft.role == Role::Leader;
         let mut patience = ELECTION_TIMEOUT;
         loop {
             for (member, node) in self.running().into_iter().filter(|(_, node)| leads(node)) {

@@ -38,89 +38,93 @@ type CounterDefinition =
 const GAUGES: &[GaugeDefinition] = &[
     (UP, "1 while the node runs, 0 after it was closed or has halted", |it| it.is_running.into()),
     (IS_LEADER, "1 if this member is the leader", |it| {
-        (it.is_running && it.status.role == Role::Leader).into()
+        (it.is_running && it.status.raft.role == Role::Leader).into()
     }),
     (HAS_LEADER, "1 if this member knows a leader", |it| {
-        (it.is_running && it.status.leader.is_some()).into()
+        (it.is_running && it.status.raft.leader.is_some()).into()
     }),
     ("quorate_divergence_alarm", "1 if the state of this member is wrong or in doubt", |it| {
-        it.status.divergence_alarm.into()
+        it.status.checks.divergence_alarm.into()
     }),
     ("quorate_checked_index", "last log index at which all voters had this state", |it| {
-        it.status.checked_index.get()
+        it.status.checks.checked_index.get()
     }),
     ("quorate_format", "format of the cluster", |it| it.status.format.get().into()),
-    ("quorate_term", "current Raft term", |it| it.status.term.get()),
+    ("quorate_term", "current Raft term", |it| it.status.raft.term.get()),
     ("quorate_commit_index", "last log index that is known to be committed", |it| {
-        it.status.commit.get()
+        it.status.raft.commit.get()
     }),
     ("quorate_applied_index", "last log index that this member has applied", |it| {
-        it.status.applied.get()
+        it.status.raft.applied.get()
     }),
-    ("quorate_revision", "revision of the store on this member", |it| it.status.revision.get()),
+    ("quorate_revision", "revision of the store on this member", |it| {
+        it.status.store.revision.get()
+    }),
     ("quorate_pending_writes", "writes through this member without a known outcome", |it| {
-        it.status.pending_writes
+        it.status.traffic.pending_writes
     }),
-    ("quorate_keys", "live keys", |it| it.status.keys),
-    ("quorate_live_bytes", "size of the live keys and values", |it| it.status.live_bytes),
+    ("quorate_keys", "live keys", |it| it.status.store.keys),
+    ("quorate_live_bytes", "size of the live keys and values", |it| it.status.store.live_bytes),
     ("quorate_history_bytes", "size of all overwritten and deleted versions", |it| {
-        it.status.data_bytes.saturating_sub(it.status.live_bytes)
+        it.status.store.data_bytes.saturating_sub(it.status.store.live_bytes)
     }),
-    ("quorate_quota_bytes", "limit of the live data", |it| it.status.quota_bytes),
-    ("quorate_leases", "leases in the cluster", |it| it.status.leases),
-    ("quorate_watchers", "watchers of this node", |it| it.status.watchers),
-    ("quorate_log_bytes", "size of the log on disk", |it| it.status.log_bytes),
+    ("quorate_quota_bytes", "limit of the live data", |it| it.status.store.quota_bytes),
+    ("quorate_leases", "leases in the cluster", |it| it.status.store.leases),
+    ("quorate_watchers", "watchers of this node", |it| it.status.store.watchers),
+    ("quorate_log_bytes", "size of the log on disk", |it| it.status.disk.log_bytes),
     (
         "quorate_snapshot_bytes",
         "size of the newest snapshot file, without its history files",
-        |it| it.status.snapshot_bytes,
+        |it| it.status.disk.snapshot_bytes,
     ),
     ("quorate_history_file_bytes", "size of the history files of the newest snapshot", |it| {
-        it.status.history_file_bytes
+        it.status.disk.history_file_bytes
     }),
     ("quorate_value_bytes", "size of the values in memory that can be evicted", |it| {
-        it.status.value_bytes
+        it.status.store.value_bytes
     }),
     ("quorate_snapshot_index", "last log index in the newest snapshot", |it| {
-        it.status.snapshot_index.get()
+        it.status.disk.snapshot_index.get()
     }),
 ];
 
 const COUNTERS: &[CounterDefinition] = &[
     ("quorate_leader_changes_total", None, "leaders that this member has seen", |it| {
-        it.status.leader_changes
+        it.status.raft.leader_changes
     }),
     (
         "quorate_failed_writes_total",
         None,
         "pending writes that failed, usually by a timeout",
-        |it| it.status.failed_writes,
+        |it| it.status.traffic.failed_writes,
     ),
     ("quorate_damages_total", None, "damages found in snapshot and history files", |it| {
-        it.status.damages
+        it.status.disk.damages
     }),
     (
         "quorate_restored_values_total",
         None,
         "damaged values that other members have supplied",
-        |it| it.status.restored_values,
+        |it| it.status.disk.restored_values,
     ),
     ("quorate_healings_total", None, "times that this node has replaced its member", |it| {
         it.status.healings
     }),
     ("quorate_incomplete_checks_total", None, "state checks without the hash of a voter", |it| {
-        it.status.incomplete_checks
+        it.status.checks.incomplete
     }),
     (DROPPED, Some("invalid"), "damaged, invalid, or for another member", |it| {
-        it.status.dropped_envelopes
+        it.status.traffic.dropped_envelopes
     }),
     (
         DROPPED,
         Some("identity"),
         "the sender is not a member, or one of the two has lost its disk",
-        |it| it.status.dropped_identities,
+        |it| it.status.traffic.dropped_identities,
     ),
-    (DROPPED, Some("overload"), "too many envelopes were waiting", |it| it.status.dropped_overload),
+    (DROPPED, Some("overload"), "too many envelopes were waiting", |it| {
+        it.status.traffic.dropped_overload
+    }),
 ];
 
 const METADATA: Metadata<'static> =

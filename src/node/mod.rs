@@ -47,4 +47,6 @@ pub use self::handle::Node;
 pub use self::local_cluster::LocalCluster;
 pub use self::local_connector::LocalConnector;
 pub use self::local_network::{LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Outage};
-pub use self::status::{Role, StateHash, Status};
+pub use self::status::{
+    CheckStatus, DiskStatus, RaftStatus, Role, StateHash, Status, StoreStatus, TrafficStatus,
+};

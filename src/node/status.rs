@@ -6,7 +6,7 @@ use crate::backend::quota::is_at_quota;
 use crate::format::Format;
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::membership::MemberState;
-use crate::replication::consensus;
+use crate::replication::consensus::RaftRole;
 use crate::sync::atomic::Ordering;
 
 use super::shared::NodeShared;
@@ -22,6 +22,16 @@ pub enum Role {
     Candidate,
     /// Orders the writes of the cluster.
     Leader,
+}
+
+impl Role {
+    fn of(role: RaftRole) -> Self {
+        match role {
+            RaftRole::Leader => Self::Leader,
+            RaftRole::Follower => Self::Follower,
+            RaftRole::Candidate | RaftRole::PreCandidate => Self::Candidate,
+        }
+    }
 }
 
 impl std::fmt::Display for Role {
@@ -57,27 +67,32 @@ pub struct Status {
     /// Its directory was empty, damaged or an old copy, its state had diverged, or the member had
     /// been removed. A disk that is not mounted looks like an empty one, so alert on this.
     pub healings: u64,
-    /// Whether the state of this member differs from that of a voter, and no majority confirms it.
-    ///
-    /// If a majority agrees on another state, this member rejects reads with
-    /// [`is_unavailable`](crate::Error::is_unavailable) until it has healed. Otherwise it continues
-    /// to serve but sends no snapshots, and an operator must decide which state is right. The alarm
-    /// ends when a [check](crate::Config::state_check_interval) finds a majority for this member.
-    pub divergence_alarm: bool,
     /// The format of the cluster, as far as this member has applied the log.
     pub format: Format,
-    /// The log index of the last [state check](crate::Config::state_check_interval) in which all
-    /// voters had the state of this member, or 0 if there was none since this node was opened.
-    pub checked_index: Index,
-    /// The number of state checks that lacked the hash of a voter, since this node was opened.
-    ///
-    /// That voter was down or lagging. A check waits for up to ten election timeouts.
-    pub incomplete_checks: u64,
     /// Whether the node is running, knows a leader and counts for the quorum.
     ///
     /// A member that is meant to stay a learner need not count. This is what the member knows by
     /// itself: [`Node::wait_ready`](crate::Node::wait_ready) also asks a quorum.
     pub is_ready: bool,
+    /// The reason why the node has halted, if it has.
+    pub halted: Option<String>,
+    /// The leader and the log, as the member knows them.
+    pub raft: RaftStatus,
+    /// The revisions, keys and leases on the member.
+    pub store: StoreStatus,
+    /// The files of the member, and the room for them.
+    pub disk: DiskStatus,
+    /// The comparisons of the member's state with those of the voters.
+    pub checks: CheckStatus,
+    /// The pending and failed writes of the node, and its dropped envelopes.
+    pub traffic: TrafficStatus,
+}
+
+/// The leader and the log, as a member knows them: see [`Status::raft`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct RaftStatus {
     /// The Raft role of the member.
     pub role: Role,
     /// The leader, as far as this member knows; `None` if there is none.
@@ -96,6 +111,13 @@ pub struct Status {
     pub first_index: Index,
     /// The index of the newest entry in the log of this member.
     pub last_index: Index,
+}
+
+/// The revisions, keys and leases on a member: see [`Status::store`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct StoreStatus {
     /// The revision of the store on this member.
     pub revision: Revision,
     /// The oldest readable revision, if anything was compacted.
@@ -118,6 +140,9 @@ pub struct Status {
     /// The part of `data_bytes` that belongs to the current versions of live keys.
     /// [`quota_bytes`](crate::Config::quota_bytes) limits it.
     pub live_bytes: u64,
+    /// The size of the values in memory that count toward
+    /// [`value_memory_bytes`](crate::Config::value_memory_bytes).
+    pub value_bytes: u64,
     /// The setting [`quota_bytes`](crate::Config::quota_bytes) of this member.
     pub quota_bytes: u64,
     /// Whether the quota of this member rejects every put without a lease, however small it is.
@@ -128,6 +153,21 @@ pub struct Status {
     pub leases: u64,
     /// The number of watchers of this node. Caches and observers of elections use watchers too.
     pub watchers: u64,
+}
+
+/// The files of a member, and the room for them: see [`Status::disk`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct DiskStatus {
+    /// Whether a disk of this member has no room for more data.
+    ///
+    /// A member keeps room for its next snapshot, and [a margin](crate::Config::segment_bytes).
+    /// Writes that add data then fail with [`is_no_space`](crate::Error::is_no_space), until a
+    /// deletion, a compaction or the operator has freed space.
+    ///
+    /// This is also true while too many new values wait for a snapshot that fails or is slow.
+    pub is_full: bool,
     /// The number of log segments on disk.
     pub segments: u64,
     /// The size of the log segments on disk.
@@ -142,9 +182,6 @@ pub struct Status {
     pub snapshot_bytes: u64,
     /// The size of the history files of the newest snapshot, which contain the keys and values.
     pub history_file_bytes: u64,
-    /// The size of the values in memory that count toward
-    /// [`value_memory_bytes`](crate::Config::value_memory_bytes).
-    pub value_bytes: u64,
     /// How often this node has found new damage in its snapshot or history files since it opened.
     ///
     /// The node repairs it if it can. Damage usually means that the disk is failing, so alert on
@@ -152,6 +189,34 @@ pub struct Status {
     pub damages: u64,
     /// The number of damaged values that other members have supplied since this node was opened.
     pub restored_values: u64,
+}
+
+/// The comparisons of a member's state with those of the voters: see [`Status::checks`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct CheckStatus {
+    /// Whether the state of this member differs from that of a voter, and no majority confirms it.
+    ///
+    /// If a majority agrees on another state, this member rejects reads with
+    /// [`is_unavailable`](crate::Error::is_unavailable) until it has healed. Otherwise it continues
+    /// to serve but sends no snapshots, and an operator must decide which state is right. The alarm
+    /// ends when a [check](crate::Config::state_check_interval) finds a majority for this member.
+    pub divergence_alarm: bool,
+    /// The log index of the last [state check](crate::Config::state_check_interval) in which all
+    /// voters had the state of this member, or 0 if there was none since this node was opened.
+    pub checked_index: Index,
+    /// The number of state checks that lacked the hash of a voter, since this node was opened.
+    ///
+    /// That voter was down or lagging. A check waits for up to ten election timeouts.
+    pub incomplete: u64,
+}
+
+/// The pending and failed writes of a node, and its dropped envelopes: see [`Status::traffic`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct TrafficStatus {
     /// The number of writes through this node whose outcome is not known yet.
     pub pending_writes: u64,
     /// The number of writes that were pending and then failed, since this node was opened.
@@ -170,16 +235,6 @@ pub struct Status {
     /// This happens if the sender or this member has lost its disk, and shortly after a change of
     /// the members.
     pub dropped_identities: u64,
-    /// Whether a disk of this member has no room for more data.
-    ///
-    /// A member keeps room for its next snapshot, and [a margin](crate::Config::segment_bytes).
-    /// Writes that add data then fail with [`is_no_space`](crate::Error::is_no_space), until a
-    /// deletion, a compaction or the operator has freed space.
-    ///
-    /// This is also true while too many new values wait for a snapshot that fails or is slow.
-    pub disk_full: bool,
-    /// The reason why the node has halted, if it has.
-    pub halted: Option<String>,
 }
 
 /// A hash of a member's whole state; see [`Node::hash`](crate::Node::hash).
@@ -211,55 +266,61 @@ impl Status {
             obstacle: replica.obstacle,
             healings: replica.healings,
             format: replica.format,
-            divergence_alarm: replica.divergence_alarm,
-            checked_index: replica.checked_index,
-            incomplete_checks: replica.incomplete_checks,
             is_ready: replica.is_ready && !shared.has_ended() && !shared.mailbox.is_draining(),
-            role: match replica.role {
-                consensus::RaftRole::Leader => Role::Leader,
-                consensus::RaftRole::Follower => Role::Follower,
-                consensus::RaftRole::Candidate | consensus::RaftRole::PreCandidate => {
-                    Role::Candidate
-                }
-            },
-            leader: replica.leader,
-            leader_changes: replica.leader_changes,
-            term: replica.term,
-            commit: replica.commit,
-            applied: replica.applied,
-            first_index: replica.first_index,
-            last_index: replica.last_index,
-            revision: replica.revision,
-            compacted: replica.compacted,
-            collected: replica.collected,
-            longest_gc_step: Duration::from_nanos(shared.longest_gc_step.load(Ordering::Relaxed)),
-            keys: stats.keys as u64,
-            versions: stats.versions as u64,
-            data_bytes: stats.bytes as u64,
-            live_bytes: stats.live_bytes as u64,
-            quota_bytes: shared.limits.quota_bytes,
-            is_at_quota: is_at_quota(&shared.limits, &shared.reader),
-            leases: leases as u64,
-            watchers: shared.watch_hub.watcher_count() as u64,
-            segments: log.segments,
-            log_bytes: log.bytes,
-            syncs: log.syncs,
-            snapshots: shared.snapshots.list().len() as u64,
-            snapshot_index: replica.snapshot_index,
-            snapshot_bytes: replica.snapshot_bytes,
-            history_file_bytes: replica.history_file_bytes,
-            value_bytes: replica.value_bytes,
-            damages: replica.repairs.damages,
-            restored_values: replica.repairs.restored_values,
-            pending_writes: replica.pending_writes as u64,
-            failed_writes: replica.failed_writes,
-            dropped_envelopes: shared.rejected_envelopes.load(Ordering::Relaxed)
-                + dropped.malformed
-                + dropped.invalid,
-            dropped_overload: shared.mailbox.dropped_envelopes(),
-            dropped_identities: dropped.identity,
-            disk_full: replica.is_disk_full,
             halted: shared.halted.get().map(ToString::to_string),
+            raft: RaftStatus {
+                role: Role::of(replica.role),
+                leader: replica.leader,
+                leader_changes: replica.leader_changes,
+                term: replica.term,
+                commit: replica.commit,
+                applied: replica.applied,
+                first_index: replica.first_index,
+                last_index: replica.last_index,
+            },
+            store: StoreStatus {
+                revision: replica.revision,
+                compacted: replica.compacted,
+                collected: replica.collected,
+                longest_gc_step: Duration::from_nanos(
+                    shared.longest_gc_step.load(Ordering::Relaxed),
+                ),
+                keys: stats.keys as u64,
+                versions: stats.versions as u64,
+                data_bytes: stats.bytes as u64,
+                live_bytes: stats.live_bytes as u64,
+                value_bytes: replica.value_bytes,
+                quota_bytes: shared.limits.quota_bytes,
+                is_at_quota: is_at_quota(&shared.limits, &shared.reader),
+                leases: leases as u64,
+                watchers: shared.watch_hub.watcher_count() as u64,
+            },
+            disk: DiskStatus {
+                is_full: replica.is_disk_full,
+                segments: log.segments,
+                log_bytes: log.bytes,
+                syncs: log.syncs,
+                snapshots: shared.snapshots.list().len() as u64,
+                snapshot_index: replica.snapshot_index,
+                snapshot_bytes: replica.snapshot_bytes,
+                history_file_bytes: replica.history_file_bytes,
+                damages: replica.repairs.damages,
+                restored_values: replica.repairs.restored_values,
+            },
+            checks: CheckStatus {
+                divergence_alarm: replica.divergence_alarm,
+                checked_index: replica.checked_index,
+                incomplete: replica.incomplete_checks,
+            },
+            traffic: TrafficStatus {
+                pending_writes: replica.pending_writes as u64,
+                failed_writes: replica.failed_writes,
+                dropped_envelopes: shared.rejected_envelopes.load(Ordering::Relaxed)
+                    + dropped.malformed
+                    + dropped.invalid,
+                dropped_overload: shared.mailbox.dropped_envelopes(),
+                dropped_identities: dropped.identity,
+            },
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The status of a replica.
 
 use super::Replica;
-use super::consensus::{RaftRole, RaftStatus};
+use super::consensus::{ConsensusStatus, RaftRole};
 use super::inbound::DroppedEnvelopes;
 use super::repair::RepairCounts;
 use crate::format::Format;
@@ -49,7 +49,7 @@ pub struct ReplicaStatus {
 
 impl ReplicaStatus {
     pub(super) fn of(replica: &Replica) -> Self {
-        let RaftStatus { role, term, leader, commit, first_index, last_index, .. } =
+        let ConsensusStatus { role, term, leader, commit, first_index, last_index, .. } =
             replica.consensus.status();
         let (applied, _) = replica.machine.applied();
         let reader = replica.machine.reader();

@@ -154,17 +154,20 @@ fn the_status_shows_the_quota_and_attributes_work_there(via: Via) {
     let (cluster, stores) =
         via.open_with(1, |_, config| config.max_request_bytes(1 << 16).quota_bytes(1 << 16));
     let (node, store) = (cluster.at(0), &stores[0]);
-    assert_eq!((node.status().quota_bytes, node.status().is_at_quota), (1 << 16, false));
+    assert_eq!(
+        (node.status().store.quota_bytes, node.status().store.is_at_quota),
+        (1 << 16, false)
+    );
     store.put("large", vec![0; 65_000]).wait().unwrap();
     for key in 1..=u8::MAX {
-        let was_at_quota = node.status().is_at_quota;
+        let was_at_quota = node.status().store.is_at_quota;
         assert_eq!(store.put(vec![key], "").wait().is_err(), was_at_quota);
         drop(store.put(vec![key, key], "").wait());
     }
-    assert!(node.status().is_at_quota);
+    assert!(node.status().store.is_at_quota);
     store.attributes().put("alarm", "full").wait().unwrap();
     store.delete("large").wait().unwrap();
-    assert!(!node.status().is_at_quota);
+    assert!(!node.status().store.is_at_quota);
 }
 
 /// WAT-40

@@ -252,7 +252,7 @@ fn a_change_of_the_working_directory_moves_no_file() {
     for key in ["a", "b", "c"] {
         node.store().put(key, vec![1; 60 << 10]).wait().unwrap();
     }
-    assert!(node.status().segments > 1, "no segment was created after the change");
+    assert!(node.status().disk.segments > 1, "no segment was created after the change");
 
     // Change the working directory during a backup.
     env::set_current_dir(&one).unwrap();

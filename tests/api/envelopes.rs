@@ -84,7 +84,7 @@ fn record_envelopes() -> (LocalCluster, Vec<Inbox>, Vec<Bytes>) {
 fn a_damaged_envelope_is_rejected() {
     let (cluster, inboxes, envelopes) = record_envelopes();
     let (node, from) = (cluster.at(0), cluster.id(2));
-    let before = (cluster.hashes(), node.status().dropped_envelopes);
+    let before = (cluster.hashes(), node.status().traffic.dropped_envelopes);
     let mut refused = 0;
     let mut refuse = |bytes: Vec<u8>, what: String| {
         let error = inboxes[0].deliver(from, bytes).expect_err(&what);
@@ -103,7 +103,7 @@ fn a_damaged_envelope_is_rejected() {
         }
         refuse([envelope, &b"more"[..]].concat(), format!("{size} bytes with 4 extra bytes"));
     }
-    assert_eq!(node.status().dropped_envelopes, before.1 + refused);
+    assert_eq!(node.status().traffic.dropped_envelopes, before.1 + refused);
     assert_eq!(cluster.hashes(), before.0);
     assert_eq!(node.status().halted, None);
 }
@@ -163,9 +163,9 @@ fn a_member_that_lost_its_disk_rejects_envelopes() {
     // The node responds to this call after it has handled the envelopes.
     cluster.at(0).members().list_local().wait().unwrap();
     let after = cluster.at(0).status();
-    assert!(after.dropped_envelopes > 0);
+    assert!(after.traffic.dropped_envelopes > 0);
     assert_eq!(
-        (after.leader, after.term, after.last_index),
-        (None, before.term, before.last_index)
+        (after.raft.leader, after.raft.term, after.raft.last_index),
+        (None, before.raft.term, before.raft.last_index)
     );
 }

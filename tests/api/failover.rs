@@ -27,10 +27,10 @@ fn the_others_continue_without_the_leader() {
 fn a_closed_leader_transfers_its_leadership() {
     let cluster = open(3);
     let leader = cluster.leader();
-    let term = cluster.at(leader).status().term;
+    let term = cluster.at(leader).status().raft.term;
     cluster.stop(leader).wait().unwrap();
     let next = cluster.leader();
-    assert_eq!(cluster.at(next).status().term.get(), term.get() + 1);
+    assert_eq!(cluster.at(next).status().raft.term.get(), term.get() + 1);
 }
 
 /// `MEM-25`
@@ -87,9 +87,9 @@ fn a_member_far_behind_receives_a_snapshot() {
         store.put(format!("k/{key}"), vec![7; 2_000]).wait().unwrap();
     }
     let leader = cluster.leader();
-    let first = cluster.at(leader).status().first_index;
+    let first = cluster.at(leader).status().raft.first_index;
     cluster.start(late).wait().unwrap();
-    assert!(cluster.at(late).status().last_index < first, "the log has all missing entries");
+    assert!(cluster.at(late).status().raft.last_index < first, "the log has all missing entries");
     let store = cluster.store_at(late);
     loop {
         let read = store.range(..).serializable().wait().unwrap();
@@ -101,7 +101,7 @@ fn a_member_far_behind_receives_a_snapshot() {
         }
         assert_eq!(cluster.at(late).status().halted, None);
     }
-    assert!(cluster.at(late).status().snapshot_index >= first);
+    assert!(cluster.at(late).status().disk.snapshot_index >= first);
     cluster.assert_equal_hashes();
 
     cluster.crash(late).wait().unwrap();

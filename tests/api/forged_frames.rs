@@ -117,7 +117,7 @@ fn a_client_cannot_act_as_a_member() {
     let cluster = open(1);
     let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
     let origin = forger.open_origin();
-    let before = cluster.at(0).status().last_index;
+    let before = cluster.at(0).status().raft.last_index;
     for command in [
         Command::Announce {
             formats: FormatRange::SUPPORTED,
@@ -136,7 +136,7 @@ fn a_client_cannot_act_as_a_member() {
         let error = response(forger.write(origin, &command, &Restriction::default())).unwrap_err();
         assert!(error.is_permission_denied() || error.is_invalid(), "{command:?}: {error}");
     }
-    assert_eq!(cluster.at(0).status().last_index, before);
+    assert_eq!(cluster.at(0).status().raft.last_index, before);
 }
 
 #[test]

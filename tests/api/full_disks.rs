@@ -88,7 +88,7 @@ fn a_full_disk_halts_nothing() {
     let Some(disks) = SmallDisks::mount(&cluster, 3) else { return };
     (0..3).for_each(|member| cluster.start(member).wait().unwrap());
     wait_for_founding(&cluster);
-    let is_full = |member: usize| cluster.at(member).status().disk_full;
+    let is_full = |member: usize| cluster.at(member).status().disk.is_full;
 
     // The leader has no room: another member takes over, and no write fails.
     let first = cluster.leader();
@@ -156,14 +156,15 @@ fn missing_file_descriptors_halt_nothing() {
         store.put("k", vec![1; 4 << 10]).wait().unwrap();
     }
     assert_eq!(
-        (status().segments, status().snapshot_index),
-        (before.segments, before.snapshot_index)
+        (status().disk.segments, status().disk.snapshot_index),
+        (before.disk.segments, before.disk.snapshot_index)
     );
     assert_eq!(status().halted, None);
 
     faults.exhaust_files(false);
     put_until(&store, || {
-        status().segments > before.segments && status().snapshot_index > before.snapshot_index
+        status().disk.segments > before.disk.segments
+            && status().disk.snapshot_index > before.disk.snapshot_index
     });
 }
 
@@ -180,7 +181,7 @@ fn a_member_opens_again_after_its_disk_was_full() {
         store.put("k", "v").wait().is_err()
     });
     assert!(results.iter().all(is_ok_or_full), "{results:?}");
-    assert!(cluster.at(0).status().disk_full);
+    assert!(cluster.at(0).status().disk.is_full);
     cluster.stop(0).wait().unwrap();
     disks.free(0);
     cluster.start(0).wait().unwrap();

@@ -158,7 +158,7 @@ fn only_messages_wait_for_a_transport_that_blocks() {
             || {
                 let node = cluster.at(2);
                 assert_eq!(node.status().halted, None);
-                assert_eq!(node.hash().wait().unwrap().revision, node.status().revision);
+                assert_eq!(node.hash().wait().unwrap().revision, node.status().store.revision);
                 assert_eq!(node.backup(cluster.path("backup")).wait().unwrap().keys, 1);
                 assert!(store.get("k").serializable().wait().unwrap().kv.is_some());
                 assert_times_out(|| store.put("k", "w").wait_timeout(SHORT_TIMEOUT));

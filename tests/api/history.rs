@@ -22,8 +22,9 @@ fn fill(store: &Store, keys: usize, times: usize) -> Revision {
 }
 
 fn wait_for_data_below(cluster: &LocalCluster, bytes: u64) {
-    cluster
-        .wait_until("compacted versions are freed", || cluster.at(0).status().data_bytes <= bytes);
+    cluster.wait_until("compacted versions are freed", || {
+        cluster.at(0).status().store.data_bytes <= bytes
+    });
 }
 
 /// `ALM-1`: history is discarded to make room for new data, even if there are idle watchers.
@@ -45,7 +46,7 @@ fn history_and_slow_readers_do_not_fill_the_store() {
     }
     for member in 0..3 {
         cluster.catch_up(member);
-        let fits = || cluster.at(member).status().data_bytes <= QUOTA * 17 / 16;
+        let fits = || cluster.at(member).status().store.data_bytes <= QUOTA * 17 / 16;
         cluster.wait_until("the history fits", fits);
     }
     assert_eq!(cache.len().unwrap(), 1);
@@ -98,7 +99,7 @@ fn a_full_store_accepts_writes_after_a_delete(via: Via) {
     let put = |store: &Store, number: u64| store.put(format!("{number}"), vec![7; 10_000]).wait();
     let error = (0..=QUOTA / 10_000).find_map(|number| put(&store, number).err()).unwrap();
     assert!(error.is_no_space() && !error.is_unknown(), "{error}");
-    let full = cluster.at(0).status().live_bytes;
+    let full = cluster.at(0).status().store.live_bytes;
     assert!((QUOTA - 10_300..QUOTA).contains(&full), "{full}");
     via.stop(&cluster, &store);
     cluster.start(0).wait().unwrap();

@@ -63,7 +63,7 @@ fn member_with_snapshot(segment_bytes: u64) -> LocalCluster {
     let cluster =
         open_with(1, move |_, config| config.snapshot_count(120).segment_bytes(segment_bytes));
     (100..225).for_each(|key| put_numbered(&cluster.store_at(0), key));
-    cluster.wait_until("a snapshot", || cluster.at(0).status().snapshot_index.get() >= 100);
+    cluster.wait_until("a snapshot", || cluster.at(0).status().disk.snapshot_index.get() >= 100);
     (225..300).for_each(|key| put_numbered(&cluster.store_at(0), key));
     cluster.stop(0).wait().unwrap();
     cluster
@@ -143,7 +143,7 @@ fn a_damaged_snapshot_counts_as_damage_after_the_open() {
     fs::write(snapshot, "damaged").unwrap();
     assert_eq!(keys(&Inspector::open(cluster.dir(0)).unwrap().state().unwrap()).len(), 200);
     cluster.start(0).wait().unwrap();
-    assert_eq!(cluster.at(0).status().damages, 1);
+    assert_eq!(cluster.at(0).status().disk.damages, 1);
 }
 
 #[test]
@@ -276,10 +276,10 @@ fn a_salvage_gives_up_no_value_after_a_temporary_error() {
     let cluster = open_with(1, |_, config| config.snapshot_count(1));
     let node = cluster.at(0);
     node.store().put("key", vec![7; 10_000]).wait().unwrap();
-    let applied = node.status().applied;
+    let applied = node.status().raft.applied;
     cluster.wait_until("a snapshot", || {
         node.store().put("filler", vec![0; 10_000]).wait().unwrap();
-        node.status().snapshot_index >= applied
+        node.status().disk.snapshot_index >= applied
     });
     cluster.stop(0).wait().unwrap();
 

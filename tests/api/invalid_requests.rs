@@ -51,7 +51,7 @@ fn a_wrong_request_changes_nothing(via: Via) {
         assert!(error.is_future_revision(), "{error}");
         assert_message(&error, &[&future.to_string(), &now.to_string()]);
     }
-    assert_eq!(cluster.at(0).status().revision, now);
+    assert_eq!(cluster.at(0).status().store.revision, now);
     // The rejected requests changed no data.
     assert_eq!(store.get("k").wait().unwrap().kv.unwrap().value(), b"v");
     assert_eq!(cluster.at(0).hash().wait().unwrap().revision, before.revision);

@@ -37,9 +37,9 @@ fn opens_and_closes_many_times() {
     let kv = read.kv.unwrap();
     assert_eq!((kv.value(), kv.version()), (rounds.to_string().as_bytes(), rounds / 5));
     let status = cluster.at(0).status();
-    assert!(status.snapshots <= 2, "{status:#?}");
+    assert!(status.disk.snapshots <= 2, "{status:#?}");
     // Each round starts a new segment, and snapshots allow the node to delete old ones.
-    assert!(status.segments < rounds / 2, "{status:#?}");
+    assert!(status.disk.segments < rounds / 2, "{status:#?}");
 }
 
 /// `ERR-33`
@@ -121,7 +121,7 @@ fn close_ends_every_pending_call() {
         let store = store.clone();
         move || store.get("k").wait()
     });
-    assert_eq!(cluster.at(0).status().revision.get(), 1);
+    assert_eq!(cluster.at(0).status().store.revision.get(), 1);
     cluster.stop(0).wait().unwrap();
     for put in &mut puts {
         let Poll::Ready(Err(error)) = poll(put) else { panic!("the call is still pending") };
@@ -135,12 +135,12 @@ fn the_status_counts_writes_that_time_out_and_not_those_that_the_store_rejects()
     let cluster = open(2);
     let store = cluster.store_at(0);
     assert!(store.put("k", "v").ignore_lease().wait().unwrap_err().is_key_not_found());
-    assert_eq!(cluster.at(0).status().failed_writes, 0);
+    assert_eq!(cluster.at(0).status().traffic.failed_writes, 0);
     cluster.stop(1).wait().unwrap();
     // A blocking call could give up before the node does.
     let put = store.put("k", "v").timeout(SOON);
     assert!(futures_executor::block_on(put).unwrap_err().is_timeout());
-    assert_eq!(cluster.at(0).status().failed_writes, 1);
+    assert_eq!(cluster.at(0).status().traffic.failed_writes, 1);
 }
 
 /// `SEL-11`, `ERR-12`

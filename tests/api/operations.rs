@@ -45,7 +45,7 @@ fn remove(members: &Members, name: &str) -> Result<()> {
 }
 
 fn make_room(node: &Node, reserve: &Path) -> Result<()> {
-    if node.status().disk_full {
+    if node.status().disk.is_full {
         fs::remove_file(reserve)?;
         node.wait_ready(TIMEOUT).wait()?;
     }
@@ -64,7 +64,7 @@ fn restore(node: &Node, file: &Path) -> Result<()> {
 }
 
 fn rescue(survivors: &[&Node], file: &Path) -> Result<Backup> {
-    let newest = survivors.iter().max_by_key(|node| node.status().applied);
+    let newest = survivors.iter().max_by_key(|node| node.status().raft.applied);
     Ok(newest.ok_or("no member is left")?.backup(file).wait()?)
 }
 
@@ -211,7 +211,7 @@ fn a_full_disk_gets_room() {
     let put = |key| cluster.store_at(leader).put(key, vec![1; 32 << 10]).wait().unwrap();
     cluster.wait_until("the disk is full", || {
         put("k");
-        node.status().disk_full
+        node.status().disk.is_full
     });
     put("last");
     make_room(&node, &reserve).unwrap();

@@ -65,13 +65,13 @@ fn a_name_or_an_address_twice() {
 fn an_invalid_argument_or_too_many_invitations() {
     let cluster = found(1);
     let (members, id, invalid) = (cluster.at(0).members(), cluster.id(0), Error::is_invalid);
-    let index = cluster.at(0).status().last_index;
+    let index = cluster.at(0).status().raft.last_index;
     assert_refused(&cluster, members.replace(id, "", "x:1"), invalid, "the name is empty");
     assert_refused(&cluster, members.invite("x".repeat(256), "x:1"), invalid, "255");
     assert_refused(&cluster, members.replace(id, "x", ""), invalid, "the address is empty");
     assert_refused(&cluster, members.set_address(id, ""), invalid, "the address is empty");
     assert_refused(&cluster, members.set_address(id, "x".repeat(1_025)), invalid, "1024");
-    assert_eq!(cluster.at(0).status().last_index, index, "a request was proposed");
+    assert_eq!(cluster.at(0).status().raft.last_index, index, "a request was proposed");
 
     for member in [1, 2] {
         succeed(|| members.invite(name(member), address(member)));
@@ -131,7 +131,7 @@ fn the_address_of_a_stranger() {
         cluster.store_at(moved).put("k", "v").wait().unwrap();
     }
     assert_eq!(stranger.store().range(..).wait().unwrap().count, 0);
-    assert_eq!(cluster.at(copy).status().keys, 0);
+    assert_eq!(cluster.at(copy).status().store.keys, 0);
 }
 
 /// `MEM-29`, `MEM-43`

@@ -97,6 +97,6 @@ fn a_member_does_not_join_a_cluster_with_another_id() {
     wait_for_warning(&cluster, 1, &reason);
     assert!(contents(&cluster.dir(1)) == files, "a file was changed");
     assert_eq!((cluster.id(1), summary(&cluster.list())), (id, before));
-    assert!(cluster.at(0).status().dropped_envelopes > 0);
+    assert!(cluster.at(0).status().traffic.dropped_envelopes > 0);
     assert_eq!(value(&cluster.store_at(0), "k"), None);
 }

@@ -60,7 +60,7 @@ fn a_member_that_was_closed_needs_no_leader_to_show_its_state() {
         cluster.start(member).wait().unwrap();
         let read = cluster.store_at(member).get("k").serializable().wait().unwrap();
         assert_eq!((read.header.revision, read.kv.unwrap().value()), (last, &b"v"[..]));
-        assert_eq!(cluster.at(member).status().leader, None);
+        assert_eq!(cluster.at(member).status().raft.leader, None);
         cluster.stop(member).wait().unwrap();
     }
 }
@@ -83,7 +83,7 @@ fn a_member_becomes_ready_with_a_leader() {
     let ready = cluster.at(away).wait_ready(TIMEOUT);
     others.iter().for_each(|member| cluster.start(*member).wait().unwrap());
     futures_executor::block_on(ready).unwrap();
-    assert!(cluster.at(away).status().leader.is_some());
+    assert!(cluster.at(away).status().raft.leader.is_some());
     let read = cluster.store_at(away).get("k").serializable().wait().unwrap();
     assert_eq!((read.header.revision, read.kv.unwrap().value()), (last, &b"v"[..]));
 }
@@ -95,9 +95,9 @@ fn a_member_without_a_quorum_returns_its_own_state() {
     let cluster = open_without_quorum(|_, config| config);
     let (node, store) = (cluster.at(0), cluster.store_at(0));
     let status = node.status();
-    assert_eq!((status.name.as_str(), status.leader), ("m0", None));
-    assert_ne!(status.role, Role::Leader);
-    assert_eq!(status.revision.get(), 1);
+    assert_eq!((status.name.as_str(), status.raft.leader), ("m0", None));
+    assert_ne!(status.raft.role, Role::Leader);
+    assert_eq!(status.store.revision.get(), 1);
     assert_eq!(store.get("a").serializable().wait().unwrap().header.revision.get(), 1);
     let soon = Duration::from_millis(20);
     let error = futures_executor::block_on(store.put("a", "1").timeout(soon)).unwrap_err();

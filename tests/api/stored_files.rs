@@ -59,9 +59,9 @@ fn write_before_the_snapshot(store: &Store) {
 
 fn take_snapshot(cluster: &LocalCluster) {
     let node = cluster.at(0);
-    let (applied, attributes) = (node.status().applied, node.store().attributes());
+    let (applied, attributes) = (node.status().raft.applied, node.store().attributes());
     attributes.put("padding", vec![0_u8; SNAPSHOT_LOG_BYTES.into()]).wait().unwrap();
-    cluster.wait_until("a snapshot", || node.status().snapshot_index > applied);
+    cluster.wait_until("a snapshot", || node.status().disk.snapshot_index > applied);
     attributes.delete("padding").wait().unwrap();
 }
 

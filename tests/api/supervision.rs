@@ -56,8 +56,8 @@ fn the_status_and_the_members_can_be_serialized() {
     let node = cluster.at(0);
     node.wait_ready(TIMEOUT).wait().unwrap();
     let status = serde_json::to_value(node.status()).unwrap();
-    assert_eq!((&status["role"], &status["state"]), (&"leader".into(), &"active".into()));
-    assert_eq!(status["revision"], 1);
+    assert_eq!((&status["raft"]["role"], &status["state"]), (&"leader".into(), &"active".into()));
+    assert_eq!(status["store"]["revision"], 1);
     assert_eq!(status["id"], node.id().to_string());
     assert_eq!(serde_json::from_value(status["id"].clone()).ok(), Some(node.id()));
     let list = serde_json::to_value(node.members().list().wait().unwrap()).unwrap();

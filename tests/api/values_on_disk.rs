@@ -45,7 +45,7 @@ fn evict(cluster: &LocalCluster, members: &[usize]) {
     for node in members.iter().map(|member| cluster.at(*member)) {
         cluster.wait_until("the eviction", || {
             node.store().put("filler", vec![0; 64]).wait().unwrap();
-            node.status().value_bytes == 0
+            node.status().store.value_bytes == 0
         });
     }
 }
@@ -138,7 +138,7 @@ fn every_read_returns_values_from_the_disk() {
         let hash = cluster.store_at(0).hash().wait().unwrap().hash;
         cluster.stop(0).wait().unwrap();
         cluster.start_with(0, cluster.config(0).value_memory_bytes(1 << 30)).wait().unwrap();
-        assert_eq!(cluster.at(0).status().value_bytes, 5000 * VALUE_BYTES as u64);
+        assert_eq!(cluster.at(0).status().store.value_bytes, 5000 * VALUE_BYTES as u64);
         assert_eq!(cluster.store_at(0).hash().wait().unwrap().hash, hash);
     }
 }
@@ -191,7 +191,7 @@ fn keys_counts_hashes_and_compactions_read_no_file() {
     assert!(store.get(key(150)).wait().unwrap_err().is_io());
     faults.exhaust_files(false);
     assert_eq!(value(&store, key(150)).unwrap(), value_of(150));
-    assert_eq!(cluster.at(0).status().damages, 0);
+    assert_eq!(cluster.at(0).status().disk.damages, 0);
 }
 
 /// `DUR-29`.
@@ -201,7 +201,7 @@ fn on_a_single_member_only_the_damaged_key_fails() {
     damage_value(&cluster.dir(0), 50);
     for _ in 0..2 {
         let store = cluster.store_at(0);
-        let logged = cluster.at(0).status().revision;
+        let logged = cluster.at(0).status().store.revision;
         let condition = Compare::value(KeyRange::prefix("key/")).not_equals("other");
         for error in [
             store.get(key(50)).wait().unwrap_err(),
@@ -212,7 +212,7 @@ fn on_a_single_member_only_the_damaged_key_fails() {
             assert!(error.is_corrupt() && error.to_string().contains("\"key/00050\""), "{error}");
             assert_ne!(error.outcome(), quorate::WriteOutcome::Unknown);
         }
-        assert_eq!(cluster.at(0).status().revision, logged);
+        assert_eq!(cluster.at(0).status().store.revision, logged);
         assert_values(&store.range(key(51)..key(200)).wait().unwrap().kvs, 51..200);
         cluster.stop(0).wait().unwrap();
         cluster.start(0).wait().unwrap();
@@ -236,7 +236,7 @@ fn a_read_and_an_entry_wait_for_the_repair_of_their_value() {
     assert!(txn.wait().unwrap().succeeded());
     cluster.assert_equal_hashes();
     let status = cluster.at(follower).status();
-    assert!(status.restored_values >= 2 && status.healings == 0, "{status:#?}");
+    assert!(status.disk.restored_values >= 2 && status.healings == 0, "{status:#?}");
 }
 
 /// Damages a file in a way that depends on `number`. Returns false if the file is gone.
@@ -285,7 +285,7 @@ fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
         (0..3).filter(|_| rng.bool()).for_each(read_all);
         for (member, path) in &damaged {
             let (node, dir) = (cluster.at(*member), cluster.dir(*member));
-            let is_whole = || node.status().history_file_bytes == history_bytes(&dir);
+            let is_whole = || node.status().disk.history_file_bytes == history_bytes(&dir);
             cluster.wait_until("the rewrite", || !path.exists() && is_whole());
         }
     }
@@ -307,7 +307,7 @@ fn damage_below_the_cache_is_found_and_repaired_from_the_cache() {
     let largest = files.iter().max_by_key(|it| fs::metadata(it).map_or(0, |it| it.len())).unwrap();
     faults.rot(largest);
     cluster.wait_until("the rewrite", || !largest.exists());
-    assert!(cluster.at(0).status().damages > 0);
+    assert!(cluster.at(0).status().disk.damages > 0);
     let read = cluster.store_at(0).range(KeyRange::prefix("key/")).wait().unwrap();
     assert_values(&read.kvs, 0..BATCH);
 }
@@ -337,14 +337,14 @@ fn a_response_that_is_too_large_for_a_client_reads_no_value() {
 fn a_follower_beyond_the_log_keeps_its_files_and_loses_deleted_keys() {
     let cluster = cold_cluster(3, 2000, |config| config.autopilot(false));
     let [leader, follower, _] = cluster.roles();
-    let (applied, dir) = (cluster.at(follower).status().applied, cluster.dir(follower));
+    let (applied, dir) = (cluster.at(follower).status().raft.applied, cluster.dir(follower));
     cluster.stop(follower).wait().unwrap();
     let (store, before) = (cluster.store_at(leader), history_bytes(&dir));
     store.delete(key(1990)..key(2000)).wait().unwrap();
     fill(&store, 0..20);
     store.compact(store.header().unwrap().revision).physical().wait().unwrap();
     evict(&cluster, &[leader]);
-    assert!(cluster.at(leader).status().first_index > applied.next());
+    assert!(cluster.at(leader).status().raft.first_index > applied.next());
 
     cluster.start(follower).wait().unwrap();
     let all = cluster.store_at(follower).range(KeyRange::prefix("key/")).wait().unwrap();
@@ -365,10 +365,10 @@ fn the_directory_shrinks_after_a_compaction_without_further_writes() {
     store.delete(key(1000)..key(19_000)).wait().unwrap();
     let revision = store.put("k", "v").wait().unwrap().header.revision;
     store.compact(revision).wait().unwrap();
-    let live_bytes = cluster.at(0).status().live_bytes;
+    let live_bytes = cluster.at(0).status().store.live_bytes;
     cluster.wait_until("the cleanup", || {
         let status = cluster.at(0).status();
-        status.snapshot_index == status.applied && history_bytes(&dir) < 2 * live_bytes
+        status.disk.snapshot_index == status.raft.applied && history_bytes(&dir) < 2 * live_bytes
     });
 }
 
@@ -384,7 +384,7 @@ fn a_backup_has_the_values_on_disk_and_a_new_cluster_leaves_them_there() {
         &restored.store_at(0).range(KeyRange::prefix("key/")).wait().unwrap().kvs,
         0..1000,
     );
-    assert_eq!(restored.at(0).status().value_bytes, 0);
+    assert_eq!(restored.at(0).status().store.value_bytes, 0);
 }
 
 /// DUR-29: This is the remedy in `docs/operations.md`.
@@ -396,12 +396,12 @@ fn a_member_opens_again_after_the_values_of_a_lost_file_are_compacted() {
     let (store, path) = (cluster.store_at(0), history_files(&cluster.dir(0)).remove(0));
     fs::write(&path, "").unwrap();
     assert!(store.get(key(0)).wait().unwrap_err().is_corrupt());
-    let saved = cluster.at(0).status().applied;
-    cluster.wait_until("a snapshot", || cluster.at(0).status().snapshot_index >= saved);
+    let saved = cluster.at(0).status().raft.applied;
+    cluster.wait_until("a snapshot", || cluster.at(0).status().disk.snapshot_index >= saved);
     let revision = store.delete(KeyRange::prefix("key/")).wait().unwrap().header.revision;
     store.compact(revision).wait().unwrap();
-    let compacted = cluster.at(0).status().applied;
-    let is_saved = || cluster.at(0).status().snapshot_index >= compacted;
+    let compacted = cluster.at(0).status().raft.applied;
+    let is_saved = || cluster.at(0).status().disk.snapshot_index >= compacted;
     cluster.wait_until("the cleanup", is_saved);
     cluster.stop(0).wait().unwrap();
     cluster.start(0).wait().unwrap();

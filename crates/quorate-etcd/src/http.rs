@@ -41,7 +41,7 @@ pub(crate) fn router(
 
 async fn health(State(state): State<HttpState>, uri: Uri) -> impl IntoResponse {
     let has_alarm = async || grpc::alarms(&state.node).await.is_ok_and(|it| !it.is_empty());
-    let is_corrupt = state.node.status().divergence_alarm;
+    let is_corrupt = state.node.status().checks.divergence_alarm;
     let problem = if is_corrupt && !has_parameter(&uri, "exclude", Some("CORRUPT")) {
         Some("ALARM CORRUPT".to_owned())
     } else if !has_parameter(&uri, "exclude", Some("NOSPACE")) && has_alarm().await {
@@ -143,7 +143,7 @@ impl HttpState {
     /// Returns why a check fails, or `None` if it passes.
     async fn run_check(&self, check: HealthCheck) -> Option<String> {
         match check {
-            HealthCheck::DataCorruption if self.node.status().divergence_alarm => {
+            HealthCheck::DataCorruption if self.node.status().checks.divergence_alarm => {
                 Some("alarm activated: CORRUPT".to_owned())
             }
             HealthCheck::DataCorruption => (self.node.status().state == MemberState::Healing)

@@ -65,25 +65,25 @@ fn record_status(status: &Status, is_learner: bool) {
     let has_leader = grpc::visible_leader(status).is_some();
     let gauges = [
         ("etcd_server_has_leader", has_leader.into()),
-        ("etcd_server_is_leader", (has_leader && status.role == Role::Leader).into()),
+        ("etcd_server_is_leader", (has_leader && status.raft.role == Role::Leader).into()),
         ("etcd_server_is_learner", is_learner.into()),
-        ("etcd_server_proposals_committed_total", status.commit.get()),
-        ("etcd_server_proposals_applied_total", status.applied.get()),
-        ("etcd_server_proposals_pending", status.pending_writes),
-        ("etcd_server_quota_backend_bytes", status.quota_bytes),
-        ("etcd_mvcc_db_total_size_in_bytes", status.data_bytes),
-        ("etcd_mvcc_db_total_size_in_use_in_bytes", status.data_bytes),
-        ("etcd_debugging_mvcc_db_total_size_in_bytes", status.data_bytes),
-        ("etcd_debugging_mvcc_keys_total", status.keys),
-        ("etcd_debugging_mvcc_watcher_total", status.watchers),
-        ("etcd_debugging_mvcc_current_revision", status.revision.get()),
-        ("etcd_debugging_mvcc_compact_revision", status.compacted.map_or(0, Revision::get)),
+        ("etcd_server_proposals_committed_total", status.raft.commit.get()),
+        ("etcd_server_proposals_applied_total", status.raft.applied.get()),
+        ("etcd_server_proposals_pending", status.traffic.pending_writes),
+        ("etcd_server_quota_backend_bytes", status.store.quota_bytes),
+        ("etcd_mvcc_db_total_size_in_bytes", status.store.data_bytes),
+        ("etcd_mvcc_db_total_size_in_use_in_bytes", status.store.data_bytes),
+        ("etcd_debugging_mvcc_db_total_size_in_bytes", status.store.data_bytes),
+        ("etcd_debugging_mvcc_keys_total", status.store.keys),
+        ("etcd_debugging_mvcc_watcher_total", status.store.watchers),
+        ("etcd_debugging_mvcc_current_revision", status.store.revision.get()),
+        ("etcd_debugging_mvcc_compact_revision", status.store.compacted.map_or(0, Revision::get)),
     ];
     for (name, value) in gauges {
         set_gauge(name, value);
     }
-    counter!("etcd_server_leader_changes_seen_total").absolute(status.leader_changes);
-    counter!("etcd_server_proposals_failed_total").absolute(status.failed_writes);
+    counter!("etcd_server_leader_changes_seen_total").absolute(status.raft.leader_changes);
+    counter!("etcd_server_proposals_failed_total").absolute(status.traffic.failed_writes);
     gauge!("etcd_server_version", "server_version" => grpc::VERSION).set(1);
     gauge!("etcd_cluster_version", "cluster_version" => grpc::CLUSTER_VERSION).set(1);
 }

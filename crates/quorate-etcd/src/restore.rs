@@ -142,7 +142,7 @@ impl RestoreMark {
 
     fn of_node(node: &Node) -> Self {
         let status = node.status();
-        Self { cluster: status.cluster, revision: status.compacted.unwrap_or_default() }
+        Self { cluster: status.cluster, revision: status.store.compacted.unwrap_or_default() }
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {

@@ -143,7 +143,7 @@ async fn execute(node: &Node, words: &[&str]) -> Fallible<String> {
             format!("{} keys{lines}", found.count)
         }
         ["status"] => format!("{:?}", node.status()),
-        ["term"] => node.status().term.to_string(),
+        ["term"] => node.status().raft.term.to_string(),
         ["hash"] => format!("{:?}", node.hash().await?),
         ["members"] => {
             let list = node.members().list().await?;

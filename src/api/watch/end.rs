@@ -54,7 +54,8 @@ pub enum WatchEnd {
     /// - The member has refused the watcher of a client, for example because it lacks the access.
     /// - The members [refuse](Error::is_refused) the client itself.
     /// - The value of an event is damaged on the disk, and no other member has supplied it.
-    /// - The state of the node has [diverged](crate::Status::divergence_alarm), so the last events
+    /// - The state of the node has [diverged](crate::CheckStatus::divergence_alarm), so the last
+    /// events
     ///   may have been wrong.
     Failed(std::sync::Arc<Error>),
 }

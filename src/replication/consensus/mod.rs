@@ -91,7 +91,7 @@ use self::ready::DurabilityTracker;
 use self::start::{check_start, proven_commit, raft_config};
 #[cfg(any(test, feature = "internals"))]
 pub use self::status::LogInspection;
-pub use self::status::{RaftRole, RaftStatus, RoleInfo};
+pub use self::status::{ConsensusStatus, RaftRole, RoleInfo};
 pub use self::wire::Message;
 use super::io::LogWrite;
 use crate::entry::{ConfState, Entry, HardState, SnapshotMetadata};

@@ -44,7 +44,7 @@ pub struct PeerProgress {
 
 /// The consensus state of a member at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RaftStatus {
+pub struct ConsensusStatus {
     pub role: RaftRole,
     pub term: Term,
     pub leader: Option<NodeId>,
@@ -61,11 +61,11 @@ pub struct RaftStatus {
 }
 
 impl Consensus {
-    pub fn status(&self) -> RaftStatus {
+    pub fn status(&self) -> ConsensusStatus {
         let raft = &self.raw_node.raft;
         let log = &raft.raft_log;
         let RoleInfo { role, term, leader } = self.role();
-        RaftStatus {
+        ConsensusStatus {
             role,
             term,
             leader,
@@ -101,7 +101,7 @@ impl Consensus {
         }
     }
 
-    /// Returns the role, the term and the known leader. Cheaper than a whole [`RaftStatus`].
+    /// Returns the role, the term and the known leader. Cheaper than a whole [`ConsensusStatus`].
     pub fn role(&self) -> RoleInfo {
         let raft = &self.raw_node.raft;
         let role = match raft.state {

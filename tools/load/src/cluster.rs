@@ -255,7 +255,7 @@ impl LoadCluster {
     pub(crate) fn leader(&self) -> BoxResult<usize> {
         let begun = Instant::now();
         loop {
-            let seen: Vec<_> = self.nodes.iter().map(|node| node.status().leader).collect();
+            let seen: Vec<_> = self.nodes.iter().map(|node| node.status().raft.leader).collect();
             let first = seen.first().copied().flatten();
             if first.is_some() && seen.iter().all(|leader| *leader == first) {
                 if let Some(index) = self.nodes.iter().position(|node| Some(node.id()) == first) {
@@ -303,7 +303,7 @@ impl LoadCluster {
 
     /// Returns the number of log syncs of the members in this process since they were opened.
     pub(crate) fn syncs(&self) -> u64 {
-        self.nodes.iter().map(|node| node.status().syncs).sum()
+        self.nodes.iter().map(|node| node.status().disk.syncs).sum()
     }
 
     pub(crate) fn file_system(&self) -> String {
@@ -313,12 +313,12 @@ impl LoadCluster {
     /// Returns the number of old versions in the memory of the first member.
     pub(crate) fn old_versions(&self) -> u64 {
         let status = self.nodes.first().map(quorate::Node::status);
-        status.map_or(0, |status| status.versions.saturating_sub(status.keys))
+        status.map_or(0, |status| status.store.versions.saturating_sub(status.store.keys))
     }
 
     /// Returns the longest GC step of the first member so far.
     pub(crate) fn longest_gc_step(&self) -> Duration {
-        self.nodes.first().map_or(Duration::ZERO, |node| node.status().longest_gc_step)
+        self.nodes.first().map_or(Duration::ZERO, |node| node.status().store.longest_gc_step)
     }
 
     /// Returns the sizes of the log and the snapshots of the first member, and its number of keys.
@@ -330,8 +330,8 @@ impl LoadCluster {
         let in_log = |path: &Path| path.components().any(|part| part.as_os_str() == "wal");
         record.set("wal_mb", machine::disk_mb(&dir, &in_log));
         record.set("snap_mb", machine::disk_mb(&dir, &|path| !in_log(path)));
-        record.set("keys", status.keys);
-        record.set("versions", status.versions);
+        record.set("keys", status.store.keys);
+        record.set("versions", status.store.versions);
         record
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn with_full_disks(
     list: &MemberList,
 ) -> Vec<NodeId> {
     for member in &list.members {
-        let is_full = if member.id == node.id { node.disk_full } else { member.is_disk_full };
+        let is_full = if member.id == node.id { node.disk.is_full } else { member.is_disk_full };
         alarms.extend(Some(member.id).filter(|id| is_full && !alarms.contains(id)));
     }
     alarms

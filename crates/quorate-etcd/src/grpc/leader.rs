@@ -15,7 +15,10 @@ use super::error::status;
 /// Returns the leader that clients see. An unopened cluster and a healing node have none.
 #[must_use]
 pub fn visible_leader(status: &quorate::Status) -> Option<NodeId> {
-    status.leader.filter(|_| !matches!(status.state, MemberState::Founding | MemberState::Healing))
+    status
+        .raft
+        .leader
+        .filter(|_| !matches!(status.state, MemberState::Founding | MemberState::Healing))
 }
 
 /// Returns whether the client wants its call to fail if this member knows no leader.

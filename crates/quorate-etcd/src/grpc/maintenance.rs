@@ -33,7 +33,11 @@ impl Maintenance for Services {
                 let node = self.node.status();
                 // A member without room may take no entries, so its linearizable reads time out.
                 let list = async || {
-                    if node.disk_full { alarms(&self.node).await } else { self.list_alarms().await }
+                    if node.disk.is_full {
+                        alarms(&self.node).await
+                    } else {
+                        self.list_alarms().await
+                    }
                 };
                 let members = caller.read(|_| async { Ok(list().await?) }).await;
                 let node = self.node.status();
@@ -58,7 +62,7 @@ impl Maintenance for Services {
             _ => Vec::new(),
         };
         let node = self.node.status();
-        let is_corrupt = is_read && alarm != AlarmType::Nospace && node.divergence_alarm;
+        let is_corrupt = is_read && alarm != AlarmType::Nospace && node.checks.divergence_alarm;
         let alarms = members.into_iter().map(|id| (id, AlarmType::Nospace));
         let alarms = alarms
             .chain(is_corrupt.then_some((node.id, AlarmType::Corrupt)))
@@ -73,8 +77,10 @@ impl Maintenance for Services {
         let node = self.node.status();
         let alarms = none_if_diverged(&node, alarms(&self.node).await).map_err(status)?;
         let alarms = with_full_disks(alarms, &node, &members);
-        let corrupt =
-            node.divergence_alarm.then(|| format!("memberID:{} alarm:CORRUPT ", node.id.get()));
+        let corrupt = node
+            .checks
+            .divergence_alarm
+            .then(|| format!("memberID:{} alarm:CORRUPT ", node.id.get()));
         let leader = visible_leader(&node);
         let no_leader = leader.is_none().then(|| EtcdError::NoLeader.text().to_owned());
         let alarms = alarms.iter().map(|id| format!("memberID:{} alarm:NOSPACE ", id.get()));
@@ -84,13 +90,13 @@ impl Maintenance for Services {
             storage_version: CLUSTER_VERSION.to_owned(),
             downgrade_info: Some(pb::DowngradeInfo::default()),
             // The two sizes are equal, so that tools find nothing to defragment.
-            db_size: convert::signed(node.data_bytes),
-            db_size_in_use: convert::signed(node.data_bytes),
-            db_size_quota: convert::signed(node.quota_bytes),
+            db_size: convert::signed(node.store.data_bytes),
+            db_size_in_use: convert::signed(node.store.data_bytes),
+            db_size_quota: convert::signed(node.store.quota_bytes),
             leader: leader.map_or(0, NodeId::get),
-            raft_index: node.commit.get(),
-            raft_term: node.term.get(),
-            raft_applied_index: node.applied.get(),
+            raft_index: node.raft.commit.get(),
+            raft_term: node.raft.term.get(),
+            raft_applied_index: node.raft.applied.get(),
             errors: no_leader.into_iter().chain(alarms).chain(corrupt).collect(),
             is_learner: members.get(node.id).is_none_or(|own| own.role != MemberRole::Voter),
         }))
@@ -181,5 +187,5 @@ fn none_if_diverged<E>(
     node: &quorate::Status,
     alarms: Result<Vec<NodeId>, E>,
 ) -> Result<Vec<NodeId>, E> {
-    alarms.or_else(|error| if node.divergence_alarm { Ok(Vec::new()) } else { Err(error) })
+    alarms.or_else(|error| if node.checks.divergence_alarm { Ok(Vec::new()) } else { Err(error) })
 }

@@ -135,7 +135,7 @@ impl Availability {
             ServicePhase::Serving => true,
             ServicePhase::Starting | ServicePhase::Stopping => {
                 path.starts_with("/grpc.health.")
-                    || (BACKUP_CALLS.contains(&path) && self.node.status().keys > 0)
+                    || (BACKUP_CALLS.contains(&path) && self.node.status().store.keys > 0)
             }
             ServicePhase::CutOff => {
                 // A client that requires a leader expects the error of etcd.

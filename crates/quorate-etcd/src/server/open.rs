@@ -80,7 +80,7 @@ async fn open_with_data(
     }
     let status = node.status();
     let is_empty = status.state == MemberState::Searching;
-    if !is_empty && status.applied.get() > 0 {
+    if !is_empty && status.raft.applied.get() > 0 {
         if !moves {
             explain_ignored_address(&node, settings).await;
         }

@@ -156,8 +156,8 @@ impl V2Api {
         let (status, headers) = (self.node.status(), response.headers_mut());
         let cluster = HeaderValue::try_from(format!("{:x}", status.cluster.get()));
         headers.insert("x-etcd-cluster-id", cluster.expect("digits are a valid header"));
-        headers.insert("x-raft-index", status.commit.get().into());
-        headers.insert("x-raft-term", status.term.get().into());
+        headers.insert("x-raft-index", status.raft.commit.get().into());
+        headers.insert("x-raft-term", status.raft.term.get().into());
         response
     }
 }

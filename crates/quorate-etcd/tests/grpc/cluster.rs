@@ -113,7 +113,7 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
     let stay = a.maintenance().move_leader(pb::MoveLeaderRequest { target_id: founder }).await;
     assert_eq!(stay.unwrap().into_inner().header, None);
     a.maintenance().move_leader(pb::MoveLeaderRequest { target_id: id }).await.unwrap();
-    assert_eq!(a.node.status().leader, Some(b.node.id()));
+    assert_eq!(a.node.status().raft.leader, Some(b.node.id()));
     let left = a.cluster().member_remove(pb::MemberRemoveRequest { id: founder }).await.unwrap();
     assert_eq!(left.into_inner().members, [promoted]);
     b.put("k", "v").await;
@@ -146,7 +146,7 @@ async fn a_watcher_can_join_a_stream_during_an_election() {
     let [member, _other] = TestMember::found(with_short_elections).await;
     let mut stream = member.watch_stream_with(true).await.unwrap();
     member.isolate();
-    while member.node.status().leader.is_some() {
+    while member.node.status().raft.leader.is_some() {
         let read = member.node.store().get("k").timeout(Duration::from_millis(20));
         read.await.expect_err("an isolated member has no quorum");
     }

@@ -40,7 +40,7 @@ async fn two_members_with_different_states_report_the_alarm_corrupt() {
     quorate::internals::corrupt_state(&b.node, b"key", b"wrong");
     let mut polls = tokio::time::interval(Duration::from_millis(20));
     let raised = async {
-        while !b.node.status().divergence_alarm {
+        while !b.node.status().checks.divergence_alarm {
             polls.tick().await;
         }
     };

@@ -331,7 +331,7 @@ async fn a_member_that_lags_follows_the_policy_of_the_log() {
         let calls = calls.map(async |(path, body)| session.call(path, body).await.map(drop));
         let mut calls = std::pin::pin!(join_all(calls));
         let early = (&mut calls).now_or_never();
-        let had_leader = learner.node.status().leader.is_some();
+        let had_leader = learner.node.status().raft.leader.is_some();
         learner.local.network().heal_all();
         (if let Some(results) = early { results } else { calls.await }, had_leader)
     };
@@ -346,7 +346,7 @@ async fn a_member_that_lags_follows_the_policy_of_the_log() {
     root.forbid("a", "w/", "w0").await;
     root.forbid("a", "r/", "r0").await;
     assert_eq!(heal_during(late.with_token(&user.token), calls.clone()).await.0, refused(DENIED));
-    assert_eq!(leader.node.status().revision.get(), 2);
+    assert_eq!(leader.node.status().store.revision.get(), 2);
 
     // A member without a leader refuses at once, and a slow machine can make it lose the leader.
     loop {

@@ -193,7 +193,7 @@ async fn a_refused_change_has_the_error_of_etcd_and_no_effect() {
         root.ok("auth/disable", json!({})).await;
         assert_eq!(anyone.revision().await, 8);
     }
-    assert_eq!(member.node.status().revision.get(), 1);
+    assert_eq!(member.node.status().store.revision.get(), 1);
 }
 
 #[tokio::test]

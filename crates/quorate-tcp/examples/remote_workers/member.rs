@@ -35,7 +35,7 @@ pub(crate) fn run(args: &[String]) -> Fallible<()> {
     // Each line asks for the state of the member.
     for _ in std::io::stdin().lines().map_while(Result::ok) {
         let is_ready = node.wait_ready(election).wait().is_ok();
-        let is_leader = node.status().leader == Some(node.id());
+        let is_leader = node.status().raft.leader == Some(node.id());
         println!("state {is_ready} {is_leader}");
     }
     Ok(())

@@ -175,10 +175,10 @@ fn roomy_limits() -> Limits {
     let (quota_bytes, max_pending_requests, max_pending_bytes) = (u64::MAX, 100, 64 << 20);
     let election_timeout = crate::replication::test_settings().election;
     Limits {
-        election_timeout,
         quota_bytes,
         max_pending_requests,
         max_pending_bytes,
+        election_timeout,
         ..Limits::default()
     }
 }

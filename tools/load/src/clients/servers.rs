@@ -196,7 +196,7 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
             listeners.push(quorate_tcp::serve_clients(&node, &client_address, tls, access)?);
         }
         let is_ready = node.wait_ready(options.election).wait().is_ok();
-        println!("{}", json!(is_ready.then(|| node.status().leader == Some(node.id()))));
+        println!("{}", json!(is_ready.then(|| node.status().raft.leader == Some(node.id()))));
     }
     Ok(())
 }

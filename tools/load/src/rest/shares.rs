@@ -59,10 +59,12 @@ pub(super) fn measure(options: &LoadOptions, config: Config) -> BoxResult<(Node,
     record.set("snapshot_share", written.take() as f64 / options.rounds as f64 / state_bytes);
 
     let follower = follow(options, &network, &leader)?;
-    let next_index = follower.status().last_index.get() + 1;
+    let next_index = follower.status().raft.last_index.get() + 1;
     follower.close(CLOSE_TIMEOUT).wait()?;
     run_round(options, &leader, &callers, options.rounds)?;
-    wait_until("the leader discards its log", || leader.status().first_index.get() > next_index)?;
+    wait_until("the leader discards its log", || {
+        leader.status().raft.first_index.get() > next_index
+    })?;
     sent.take();
     let follower = follow(options, &network, &leader)?;
     record.set("catch_up_share", sent.take() as f64 / state_bytes);
@@ -103,10 +105,10 @@ pub(super) fn save_snapshot(node: &Node, log_bytes: usize) -> BoxResult<()> {
         BoxResult::Ok(result?)
     };
     pad(log_bytes - SMALL_WRITE_BYTES)?;
-    let applied = node.status().applied;
+    let applied = node.status().raft.applied;
     // The first write is not enough if the log was empty.
     pad(SMALL_WRITE_BYTES)?;
-    wait_until("a snapshot is saved", || node.status().snapshot_index >= applied)
+    wait_until("a snapshot is saved", || node.status().disk.snapshot_index >= applied)
 }
 
 fn run_round(options: &LoadOptions, node: &Node, callers: &Callers, round: u64) -> BoxResult<()> {
@@ -128,7 +130,7 @@ fn follow(options: &LoadOptions, network: &LocalNetwork, leader: &Node) -> BoxRe
     let config = options.with_storage_settings(config).retain_all(true);
     let revision = leader.store().get(key(0)).wait()?.header.revision;
     let follower = Node::open(config, network.endpoint()).wait()?;
-    wait_until("the follower catches up", || follower.status().revision >= revision)?;
+    wait_until("the follower catches up", || follower.status().store.revision >= revision)?;
     Ok(follower)
 }
 

@@ -100,7 +100,7 @@ fn reply(node: &Node, release: Release, request: &str) -> String {
     // After a linearizable read, the state of the member is current.
     node.store().get("any").wait().unwrap();
     let status = node.status();
-    assert!(status.healings == 0 && !status.divergence_alarm, "{status:#?}");
+    assert!(status.healings == 0 && !status.checks.divergence_alarm, "{status:#?}");
     if request == "hash" {
         let hash = node.store().hash().wait().unwrap();
         return format!("{} at revision {}", hash.hash, hash.revision);

@@ -134,7 +134,7 @@ fn frequent_compactions_leave_no_sparse_pages() {
 
 /// The log has a few kilobytes, and its entries copy 300 MB.
 #[test]
-fn a_recovery_frees_the_values_that_short_entries_have_copied() {
+fn a_replay_frees_the_values_that_short_entries_have_copied() {
     let _exclusive = EXCLUSIVE.lock();
     let (cluster, store) = open(1, |config| {
         config.retain_all(false).quota_bytes(32 << 20).snapshot_log_bytes(1 << 30)
@@ -147,8 +147,11 @@ fn a_recovery_frees_the_values_that_short_entries_have_copied() {
     cluster.crash(0).wait().unwrap();
     let before = used_bytes();
     std::thread::scope(|scope| {
-        let recovery = scope.spawn(|| cluster.start(0).wait().unwrap());
-        while !recovery.is_finished() {
+        let replays = scope.spawn(|| {
+            Inspector::open(cluster.dir(0)).unwrap().status().unwrap();
+            cluster.start(0).wait().unwrap();
+        });
+        while !replays.is_finished() {
             assert!(used_bytes() < before + (128 << 20), "{} bytes after {before}", used_bytes());
         }
     });

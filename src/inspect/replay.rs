@@ -73,13 +73,14 @@ pub(super) fn replay(
                 return;
             }
             if entry.kind == EntryKind::ConfChange {
-                result = machine.apply_conf(entry, conf.clone());
-            } else if let Err(error) = machine.read_values(entry) {
-                let text = format!("log entry {} needs a value that is lost", entry.index);
-                lost_value = Some(Error::new(error.kind(), text).because(error));
-            } else {
-                result = machine.apply(entry).map(drop);
+                return result = machine.apply_conf(entry, conf.clone());
             }
+            result = machine.replay(entry, u64::MAX).map(|flow| {
+                lost_value = flow.break_value().map(|error| {
+                    let text = format!("log entry {} needs a value that is lost", entry.index);
+                    Error::new(error.kind(), text).because(error)
+                });
+            });
         })?;
         result?;
     }

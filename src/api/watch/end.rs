@@ -55,8 +55,7 @@ pub enum WatchEnd {
     /// - The members [refuse](Error::is_refused) the client itself.
     /// - The value of an event is damaged on the disk, and no other member has supplied it.
     /// - The state of the node has [diverged](crate::CheckStatus::divergence_alarm), so the last
-    /// events
-    ///   may have been wrong.
+    ///   events may have been wrong.
     Failed(std::sync::Arc<Error>),
 }
 

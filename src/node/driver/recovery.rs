@@ -1,6 +1,7 @@
 //! The state of a member, built from its newest snapshot and the log while the log is being read.
 
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 
 use crate::entry::{Entry, EntryKind};
 use crate::error::Result;
@@ -78,14 +79,13 @@ impl StateReceiver for StateRecovery {
         while self.newest_bytes > self.max_newest_bytes
             && let Some(entry) = self.newest.front().filter(|entry| entry.kind == EntryKind::Normal)
         {
-            match self.machine.read_values(entry) {
+            match self.machine.replay(entry, self.value_budget)? {
+                ControlFlow::Continue(()) => {}
                 // The replica asks the other members for the value.
-                Err(_) if self.machine.members().len() > 1 => break,
-                result => result?,
+                ControlFlow::Break(_) if self.machine.members().len() > 1 => break,
+                ControlFlow::Break(error) => return Err(error),
             }
             let entry = self.newest.pop_front().expect("the entry was just found");
-            self.machine.apply(&entry)?;
-            self.machine.limit_memory(self.value_budget);
             self.newest_bytes =
                 self.newest_bytes.checked_sub(entry.log_bytes()).expect("the entry was counted");
             self.applied_bytes += entry.log_bytes();

@@ -95,6 +95,10 @@ impl Neighborhood {
         self.has_ended.store(true, Ordering::Relaxed);
         self.cluster.heal();
         self.run(SECOND * 2);
+        // A caller that has not ended would keep its cluster in memory.
+        while Arc::strong_count(&self.has_ended) > 1 {
+            self.run(SECOND);
+        }
     }
 
     fn clients_by_member(&self, count: usize) -> Vec<usize> {

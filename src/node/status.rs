@@ -6,6 +6,7 @@ use crate::backend::quota::is_at_quota;
 use crate::format::Format;
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::membership::MemberState;
+use crate::replication::ReplicaStatus;
 use crate::replication::consensus::RaftRole;
 use crate::sync::atomic::Ordering;
 
@@ -257,7 +258,7 @@ impl Status {
             (driver.status(), machine.mvcc().stats(), machine.leases().iter().len())
         };
         let log = shared.log.stats();
-        let dropped = replica.dropped;
+        let traffic = TrafficStatus::new(shared, &replica);
         Self {
             name: shared.name.clone(),
             id: shared.ids.node(),
@@ -312,15 +313,22 @@ impl Status {
                 checked_index: replica.checked_index,
                 incomplete: replica.incomplete_checks,
             },
-            traffic: TrafficStatus {
-                pending_writes: replica.pending_writes as u64,
-                failed_writes: replica.failed_writes,
-                dropped_envelopes: shared.rejected_envelopes.load(Ordering::Relaxed)
-                    + dropped.malformed
-                    + dropped.invalid,
-                dropped_overload: shared.mailbox.dropped_envelopes(),
-                dropped_identities: dropped.identity,
-            },
+            traffic,
+        }
+    }
+}
+
+impl TrafficStatus {
+    fn new(shared: &NodeShared, replica: &ReplicaStatus) -> Self {
+        let dropped = replica.dropped;
+        Self {
+            pending_writes: replica.pending_writes as u64,
+            failed_writes: replica.failed_writes,
+            dropped_envelopes: shared.rejected_envelopes.load(Ordering::Relaxed)
+                + dropped.malformed
+                + dropped.invalid,
+            dropped_overload: shared.mailbox.dropped_envelopes(),
+            dropped_identities: dropped.identity,
         }
     }
 }

@@ -25,6 +25,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValue, MvccReader};
 use crate::state_machine::queue::{EnqueueCommand, TakeCommand};
 use crate::state_machine::{Command, txn};
+use crate::vec_map::VecSet;
 
 /// The space that a version needs in addition to its key and value, as etcd estimates it.
 const VERSION_BYTES: usize = 256;
@@ -65,8 +66,8 @@ pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<
 
 /// Returns whether a command may use the margin of a disk.
 ///
-/// A replaced version stays in the history. So a write of data must free a version more than it
-/// adds, like the acknowledgement of a job, and a caller cannot repeat such writes without end.
+/// A replaced version stays in the history. So a write of data must free at least
+/// [`VERSION_BYTES`] more than it adds, and a caller cannot repeat such writes without end.
 pub fn is_cleanup(reader: &MvccReader, command: &Command) -> bool {
     added_bytes(reader, command) <= MAX_RESERVE_BYTES
         && (!command.adds_data() || frees_space(reader, command, VERSION_BYTES))
@@ -116,9 +117,9 @@ fn frees_space(reader: &MvccReader, command: &Command, surplus: usize) -> bool {
     let frees = |growth: i128| growth + surplus as i128 <= 0;
     match command {
         Command::Put(put) => frees(put_growth(reader, put)),
-        Command::Txn(txn) => [&txn.success, &txn.failure]
-            .into_iter()
-            .all(|ops| branch_bytes(reader, ops) == 0 || frees(branch_growth(reader, ops))),
+        Command::Txn(txn) => [&txn.success, &txn.failure].into_iter().all(|ops| {
+            branch_bytes(reader, ops) == 0 || frees(branch_growth(reader, ops, &mut VecSet::new()))
+        }),
         _ => false,
     }
 }
@@ -133,21 +134,26 @@ fn put_growth(reader: &MvccReader, put: &txn::PutCommand) -> i128 {
 }
 
 /// Returns by how many bytes the live data grows at most.
-fn branch_growth(reader: &MvccReader, ops: &[txn::OpCommand]) -> i128 {
-    let op_growth = |op: &txn::OpCommand| match op {
-        txn::OpCommand::Put(put) => put_growth(reader, put),
-        txn::OpCommand::Txn(txn) if txn.compares.is_empty() => branch_growth(reader, &txn.success),
-        txn::OpCommand::Txn(txn) => {
-            branch_growth(reader, &txn.success).max(branch_growth(reader, &txn.failure))
-        }
-        txn::OpCommand::Enqueue(enqueue) => enqueue_bytes(enqueue) as i128,
-        txn::OpCommand::Delete(delete) => {
-            let first =
-                reader.pin(None).and_then(|at| at.chunk(&delete.range, None, MAX_FREED_KEYS));
-            -(first.iter().flatten().map(version_bytes).sum::<usize>() as i128)
-        }
-        txn::OpCommand::Range(_) => 0,
-    };
+///
+/// Deletions can overlap, so `freed` collects the keys that are counted already.
+fn branch_growth(reader: &MvccReader, ops: &[txn::OpCommand], freed: &mut VecSet<Vec<u8>>) -> i128 {
+    let op_growth =
+        |op: &txn::OpCommand| match op {
+            txn::OpCommand::Put(put) => put_growth(reader, put),
+            txn::OpCommand::Txn(txn) if txn.compares.is_empty() => {
+                branch_growth(reader, &txn.success, freed)
+            }
+            txn::OpCommand::Txn(txn) => branch_growth(reader, &txn.success, freed)
+                .max(branch_growth(reader, &txn.failure, freed)),
+            txn::OpCommand::Enqueue(enqueue) => enqueue_bytes(enqueue) as i128,
+            txn::OpCommand::Delete(delete) => {
+                let first =
+                    reader.pin(None).and_then(|at| at.chunk(&delete.range, None, MAX_FREED_KEYS));
+                let new = first.iter().flatten().filter(|kv| freed.insert(kv.key().to_vec()));
+                -(new.map(version_bytes).sum::<usize>() as i128)
+            }
+            txn::OpCommand::Range(_) => 0,
+        };
     ops.iter().map(op_growth).sum()
 }
 

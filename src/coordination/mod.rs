@@ -59,6 +59,14 @@ impl Store {
     }
 
     /// Returns a lock that has one holder at a time: see [`Lock`].
+    ///
+    /// ```no_run
+    /// # async fn run(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
+    /// let guard = store.lock("report").acquire(&session).await?;
+    /// guard.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn lock(&self, name: impl IntoBytes) -> Lock {
         Lock::new(self, name.into_bytes())
     }

@@ -8,7 +8,7 @@
 //! | a majority has room for | what happens |
 //! |---|---|
 //! | data | it continues, also without the others |
-//! | cleanup | only writes that add no data, or free more, succeed |
+//! | cleanup | only writes that add no data, or free more than they add, succeed |
 //! | renewals | only renewals and the small internal writes of the leader's node use the reserves |
 //!
 //! A member with less room than a majority takes entries, and compacts the history, only while its
@@ -73,6 +73,8 @@ pub struct DiskState {
     pub space: DiskSpace,
     /// The part of the free space that further entries may take.
     spare_bytes: Option<u64>,
+    /// When an append last needed more than that, within the last election timeout.
+    exceeded_at: Option<Instant>,
     /// When the last measurement was requested.
     measured_at: Instant,
     /// Whether the log has no room, and whether too many values wait for a snapshot.
@@ -83,7 +85,7 @@ pub struct DiskState {
     is_apply_overdue: bool,
     /// Since when one of these two is true.
     overdue_since: Option<Instant>,
-    /// Since when this member has left the entries to a majority with more room.
+    /// Since when this member has taken no entries for lack of room.
     rejecting_since: Option<Instant>,
     /// The last report that no majority has room for data. Followers learn this from the leader.
     majority: Option<DiskReport>,
@@ -147,7 +149,7 @@ impl DiskState {
     fn own_room(&self) -> DiskRoom {
         if self.is_log_full || self.is_snapshot_overdue {
             DiskRoom::Renewals
-        } else if self.space >= DiskSpace::Low {
+        } else if self.space >= DiskSpace::Low || self.exceeded_at.is_some() {
             DiskRoom::Cleanup
         } else {
             DiskRoom::Data
@@ -265,6 +267,8 @@ impl DiskState {
         let is_accepted = fits && !self.rejects_entries(cx);
         if is_accepted {
             self.spare_bytes = self.spare_bytes.map(|spare| spare.saturating_sub(needed));
+        } else if !is_affordable {
+            self.exceeded_at = Some(cx.now);
         }
         is_accepted
     }
@@ -273,9 +277,10 @@ impl DiskState {
     ///
     /// Returns whether this leader must transfer its leadership, because a majority has more room.
     pub fn report(&mut self, cx: &mut Context, voters: &[NodeId]) -> bool {
-        let own = self.own_room();
-        self.rejecting_since =
-            self.rejecting_since.or(Some(cx.now)).filter(|_| self.rejects_entries(cx));
+        self.exceeded_at.take_if(|at| cx.now.since(*at) >= cx.settings.election);
+        let (own, is_rejecting) =
+            (self.own_room(), self.exceeded_at.is_some() || self.rejects_entries(cx));
+        self.rejecting_since = self.rejecting_since.or(Some(cx.now)).filter(|_| is_rejecting);
         let body = |room| EnvelopeBody::DiskFull { allows_cleanup: room == DiskRoom::Cleanup };
         if !cx.is_leader() {
             if let Some(leader) = cx.role.leader.filter(|_| self.is_full()) {
@@ -305,6 +310,23 @@ impl DiskState {
         let has_majority =
             |room: &DiskRoom| rooms.clone().filter(|it| it >= room).count() > voters.len() / 2;
         [DiskRoom::Data, DiskRoom::Cleanup, DiskRoom::Renewals].into_iter().find(has_majority)
+    }
+}
+
+/// Removes the entries of an append if a member with a full disk has just received them.
+///
+/// Consensus repeats an append after each heartbeat, and each read round sends a heartbeat.
+pub fn limit_repetitions(cx: &mut Context, to: NodeId, message: &mut Message) {
+    if let Some(first) = message.first_index()
+        && peer_room(cx, to) < DiskRoom::Data
+        && let Some(peer) = cx.peers.by_id.get_mut(&to)
+    {
+        let (previous, sent_at) = peer.last_append;
+        if first == previous && cx.now.since(sent_at) < cx.settings.election / 4 {
+            message.remove_entries();
+        } else {
+            peer.last_append = (first, cx.now);
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::Replica;
 use super::consensus::{ConsensusEffect, RoleInfo};
+use super::disk::limit_repetitions;
 use super::envelope::EnvelopeBody;
 use super::io::Output;
 use super::iteration::DueWork;
@@ -16,7 +17,10 @@ impl Replica {
             }
             let Self { cx, reads, snapshots, .. } = self;
             match effect {
-                ConsensusEffect::Send { to, message } => cx.send(to, &EnvelopeBody::Raft(message)),
+                ConsensusEffect::Send { to, mut message } => {
+                    limit_repetitions(cx, to, &mut message);
+                    cx.send(to, &EnvelopeBody::Raft(message));
+                }
                 ConsensusEffect::Persist(log_write) => {
                     if log_write.install_snapshot.is_some() {
                         snapshots.on_accepted();

@@ -357,10 +357,6 @@ impl Replica {
         std::mem::take(&mut self.writes.durations)
     }
 
-    pub fn settings(&self) -> &ReplicaSettings {
-        &self.cx.settings
-    }
-
     pub fn format(&self) -> Format {
         self.cx.format
     }

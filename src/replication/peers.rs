@@ -76,6 +76,8 @@ pub struct PeerInfo {
     pub is_lost: bool,
     /// When it last reported a full disk to this leader.
     pub disk_report: Option<DiskReport>,
+    /// The first index and the time of the last append to it while its disk was full.
+    pub last_append: (u64, Instant),
 }
 
 impl PeerInfo {

@@ -61,8 +61,10 @@ impl LockedDirs {
         self.snapshots.history().close_files();
         // A second attempt must not remove what the first one has set aside.
         self.finish_setting_aside()?;
-        if matches!(self.identity(), Ok(None)) {
-            return Ok(());
+        match self.identity() {
+            Ok(None) => return Ok(()),
+            Err(error) if !error.is_corrupt() => return Err(error),
+            _ => {}
         }
         let suffix = aside_suffix(&cluster.to_string());
         for dir in self.directories() {

@@ -127,6 +127,7 @@ fn check_module_docs(tree: &SourceTree) -> Vec<String> {
 /// The internal modules. Their `pub` items are not part of the public API.
 const INTERNAL: &[&str] = &[
     "src/agent/",
+    "src/autopilot/",
     "src/application_code.rs",
     "src/backend/",
     "src/codec.rs",

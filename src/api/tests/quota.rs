@@ -157,6 +157,8 @@ fn a_full_store_accepts_a_write_that_frees_space() {
     let exchange = |old, bytes| store.txn().then((Op::delete(old), Op::put("b0", vec![0; bytes])));
     node.set_quota(node.live_bytes());
     assert_no_space(&[exchange("a0", 101).wait().err(), exchange("none", 0).wait().err()]);
+    let twice = (Op::delete("a0"), Op::delete("a0"), Op::put("b0", vec![0; 101]));
+    assert_no_space(&[store.txn().then(twice).wait().err()]);
     exchange("a0", 100).wait().unwrap();
     store.put("a1", "shorter").wait().unwrap();
 

@@ -160,14 +160,16 @@ impl SnapshotWorker {
         let mut wal = self.wal.lock();
         drop((wal.take(), self.staging.lock().take(), self.catch_up.take()));
         // Another attempt would set complete new files aside, in place of the former member's.
-        let owner = || Some(self.dirs.identity().ok()??.owner.incarnation);
-        let is_complete = || owner() == Some(plan.identity.incarnation);
+        let may_repeat = || match self.dirs.identity() {
+            Ok(found) => found.is_none_or(|it| it.owner.incarnation != plan.identity.incarnation),
+            Err(error) => error.is_corrupt(),
+        };
         match create_member(&self.dirs, &self.name, plan, state.as_ref(), self.value_budget) {
             Ok((new, created)) => {
                 *wal = Some(new);
                 Ok(MemberInput::Created(Ok(Box::new(created))).into())
             }
-            Err(error) if error.is_disk_full() && state.is_none() && !is_complete() => {
+            Err(error) if error.is_disk_full() && state.is_none() && may_repeat() => {
                 Ok(MemberInput::NoRoom(format!("{error}{}", self.set_aside_advice())).into())
             }
             Err(error) => Err(error),

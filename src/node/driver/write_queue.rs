@@ -26,7 +26,7 @@ use crate::time::Instant;
 /// The cost up to which a write is small, like the release of a lock.
 pub(super) const SMALL_WRITE_BYTES: usize = 4 << 10;
 
-/// The size of the largest renewal that does not wait: more than that of the most leases.
+/// The size of the largest renewal that does not wait: enough for the maximum of leases.
 const MAX_RENEWAL_BYTES: usize = 256 << 10;
 
 /// The size of each window after a quiet time, or with slow disks or links.

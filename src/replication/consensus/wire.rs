@@ -126,7 +126,12 @@ impl Message {
 
     /// Returns whether an append begins with an entry that a quorum already has.
     pub fn has_committed_entries(&self) -> bool {
-        self.0.entries.first().is_some_and(|entry| entry.index <= self.0.commit)
+        self.first_index().is_some_and(|index| index <= self.0.commit)
+    }
+
+    /// Returns the index of the first entry of an append.
+    pub fn first_index(&self) -> Option<u64> {
+        self.0.entries.first().map(|entry| entry.index)
     }
 
     /// Turns an append into an empty one, whose response tells the leader where the log ends.

@@ -68,7 +68,7 @@ fn bodies_with_parts() -> [EnvelopeBody; 4] {
 
 /// Returns a report of five members, each with another reason why it is not promoted.
 fn progress_report() -> ProgressReport {
-    let members = (1..=5_u8).flat_map(|number| [number, 20, 21, 1, 22, 1, 23, 1, number, 24]);
+    let members = (1..=5_u8).flat_map(|number| [number, 20, 21, 1, 22, 1, 23, 1, number, 24, 1]);
     decoded(std::iter::once(5).chain(members).collect())
 }
 

@@ -59,7 +59,7 @@ pub(super) struct PendingCreation {
     request_id: Option<RequestId>,
     /// The stage to which the node returns if the backup cannot be read.
     previous: AdmissionStage,
-    /// When to ask the disk. `None` while it works.
+    /// When to ask the disk. `None` while an attempt runs.
     due_at: Option<Instant>,
     /// Why the last attempt has failed.
     pub(super) failure: Option<String>,

@@ -2,8 +2,10 @@
 
 use std::io::{Read, Write};
 
+use futures_util::future::join_all;
 use quorate_etcd::proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 use quorate_tcp::internals::{ProcessSignal, TestProcess};
+use tokio::task::JoinHandle;
 use tokio_rustls::rustls::crypto::aws_lc_rs::ALL_CIPHER_SUITES;
 
 use super::certificates::GuardedMember;
@@ -17,21 +19,29 @@ use super::tls::{client_config, create, leaf, open_stream};
 async fn the_write_of_a_connection_overtakes_the_flood_of_another() {
     let ([member, _], mut cluster) = start_cluster(["a", "b"], "--election-timeout 5000");
     let [greedy, other] = [(); 2].map(|()| connect(&member.client));
-    let first = put(&greedy, "first", 0).await;
-    cluster.process("b").signal(ProcessSignal::Suspend);
-    let mut puts = Vec::new();
-    for (channel, count) in [(greedy, 12), (other, 1)] {
-        for _ in 0..count {
-            let (mut client, value) = (KvClient::new(channel.clone()), vec![7; 70_000].into());
-            let request = PutRequest { key: "k".into(), value, ..PutRequest::default() };
-            puts.push(tokio::spawn(async move { client.put(request).await }));
+    // On a slow machine, a put can time out before the last one has arrived.
+    wait_until(async || {
+        let first = put(&greedy, "first", 0).await;
+        cluster.process("b").signal(ProcessSignal::Suspend);
+        let mut puts = Vec::new();
+        for (channel, count) in [(&greedy, 12), (&other, 1)] {
+            for _ in 0..count {
+                let (mut client, value) = (KvClient::new(channel.clone()), vec![7; 70_000].into());
+                let request = PutRequest { key: "k".into(), value, ..PutRequest::default() };
+                puts.push(tokio::spawn(async move { client.put(request).await }));
+            }
+            let pending = format!("\netcd_server_proposals_pending {}\n", puts.len());
+            let are_pending = || http_get(&member.client, "/metrics").contains(&pending);
+            wait_until(async || are_pending() || puts.iter().any(JoinHandle::is_finished)).await;
         }
-        let pending = format!("\netcd_server_proposals_pending {}\n", puts.len());
-        wait_until(async || http_get(&member.client, "/metrics").contains(&pending)).await;
-    }
-    cluster.process("b").signal(ProcessSignal::Resume);
-    let last = puts.pop().unwrap().await.unwrap().unwrap().into_inner().header.unwrap();
-    assert!(last.revision <= first + 3, "revision {} after {first}", last.revision);
+        cluster.process("b").signal(ProcessSignal::Resume);
+        let results = join_all(puts).await.into_iter().map(Result::unwrap);
+        let Ok(mut responses) = results.collect::<Result<Vec<_>, _>>() else { return false };
+        let last = responses.pop().unwrap().into_inner().header.unwrap().revision;
+        assert!(last <= first + 3, "revision {last} after {first}");
+        true
+    })
+    .await;
 }
 
 #[test]

@@ -128,3 +128,21 @@ fn a_conf_change_that_the_crate_has_encoded_is_decoded() {
         assert!(conf::decode_change(Bytes::copy_from_slice(bad)).is_err(), "{bad:?}");
     }
 }
+
+/// DUR-23
+#[test]
+fn a_full_member_receives_the_same_entries_four_times_in_an_election_timeout() {
+    use crate::replication::disk::{DiskRoom, limit_repetitions};
+
+    let (mut cx, to) = (crate::replication::context::tests::context(), crate::NodeId::new(3));
+    let has_entries = |index: &u64| {
+        let mut append = super::super::Message(raft::eraftpb::Message::default());
+        append.0.entries.push_default().index = *index;
+        cx.now = cx.now.after(cx.settings.election / 100);
+        cx.peers.by_id.get_mut(&to).unwrap().disk_report = Some((DiskRoom::Cleanup, cx.now));
+        limit_repetitions(&mut cx, to, &mut append);
+        append.first_index().is_some()
+    };
+    let sent: Vec<_> = [5; 99].into_iter().chain([6, 7]).filter(has_entries).collect();
+    assert_eq!(sent, [5, 5, 5, 5, 6, 7]);
+}

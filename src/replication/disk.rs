@@ -234,7 +234,9 @@ impl DiskState {
 
     /// Returns whether this member lacks room, and would learn of a compaction.
     pub fn needs_compaction(&self, cx: &Context) -> bool {
-        self.own_room() == DiskRoom::Cleanup && !self.rejects_entries(cx)
+        self.space >= DiskSpace::Low
+            && self.own_room() == DiskRoom::Cleanup
+            && !self.rejects_entries(cx)
     }
 
     /// Returns the room for the writes of callers on this member, and why it has none for data.

@@ -36,10 +36,13 @@ fn opens_and_closes_many_times() {
     let read = cluster.store_at(0).get("round").wait().unwrap();
     let kv = read.kv.unwrap();
     assert_eq!((kv.value(), kv.version()), (rounds.to_string().as_bytes(), rounds / 5));
-    let status = cluster.at(0).status();
-    assert!(status.disk.snapshots <= 2, "{status:#?}");
-    // Each round starts a new segment, and snapshots allow the node to delete old ones.
-    assert!(status.disk.segments < rounds / 2, "{status:#?}");
+    // Each round starts a new segment, and snapshots allow the node to delete old ones. On a busy
+    // machine, each close can cancel the snapshot of its round.
+    cluster.wait_until("the old files are deleted", || {
+        cluster.store_at(0).put("later", "").wait().unwrap();
+        let disk = cluster.at(0).status().disk;
+        disk.snapshots <= 2 && disk.segments < rounds / 2
+    });
 }
 
 /// `ERR-33`

@@ -254,17 +254,18 @@ impl DiskState {
 
     /// Reserves the room for the entries of an append. Returns false if there is none.
     ///
-    /// Only small ones may use the reserve, such as lease renewals. A large one could fill the
-    /// reserve, and then the member could not even store its vote.
+    /// Only small appends, such as renewals, may use the reserve of the log. A large one could fill
+    /// it, and then the member could not even store its vote.
     ///
     /// A member that lags receives data that the others had room for. It takes that data only while
     /// its next snapshot fits, even if no majority has more room by now.
     pub fn reserve(&mut self, cx: &Context, append: &Message) -> bool {
-        // The entries take space in the log, and then in a history file.
-        let needed = append.size_hint() as u64 * 9 / 4;
+        let bytes = append.size_hint();
+        // The entries take space in the log, and then a quarter more in a history file.
+        let needed = bytes as u64 * 9 / 4;
         let is_affordable =
             self.spare_bytes.is_none_or(|spare| needed <= spare) || !append.has_committed_entries();
-        let fits = append.size_hint() <= MAX_RESERVE_APPEND_BYTES
+        let fits = bytes <= MAX_RESERVE_APPEND_BYTES
             || (self.own_room() > DiskRoom::Renewals && is_affordable);
         let is_accepted = fits && !self.rejects_entries(cx);
         if is_accepted {

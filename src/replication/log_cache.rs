@@ -6,7 +6,7 @@
 //!
 //! - **Replicated.** All members have the entry. Followers learn this from the leader's reports.
 //! - **Old.** The entry was applied more than a period ago, and no member that lacks it is catching
-//!   up. The newest entries stay, up to [`LogCache::kept_bytes`].
+//!   up. The newest entries stay, up to [`LogCache::kept_bytes`], unless a member's disk is full.
 //! - **In a snapshot** (`snapshots/mod.rs`). This limits the size while a member is down and writes
 //!   continue.
 

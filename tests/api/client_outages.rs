@@ -11,6 +11,7 @@ use quorate::{Access, Error, LocalCluster, Store};
 
 use super::closing::begin;
 use super::cluster::{ClusterChecks, TIMEOUT, assert_says, hasty, open_with, value};
+use super::log_events::{has_warned, record};
 
 /// Returns the member's end of a new link.
 type Accept = Box<dyn Fn() -> Link + Send>;
@@ -35,6 +36,7 @@ fn switchable_client(cluster: &LocalCluster) -> (Store, impl Fn(Accept) + use<>)
 /// ERR-35
 #[test]
 fn a_refused_client_fails_its_waiting_calls_and_works_again_later() {
+    record();
     let [cluster, other] = [(); 2].map(|()| open_with(1, |_, config| hasty(config)));
     let unknown_name: Accept = Box::new(|| ClientServer::refuse("its name is unknown"));
     for (refuse, reason) in [(unknown_name, "name is unknown"), (accept_at(&other), "replaced")] {
@@ -58,6 +60,8 @@ fn a_refused_client_fails_its_waiting_calls_and_works_again_later() {
             assert_says(&error, reason);
         }
         assert!(matches!(client.connection_state(), ConnectionState::Refused { .. }));
+        let warning = ["the members refuse the client", reason];
+        cluster.wait_until("the warning", || has_warned(&cluster.at(0), &warning));
 
         let written = cluster.store_at(0).put("k", reason).wait().unwrap().header.revision;
         switch(accept_at(&cluster));
@@ -70,6 +74,7 @@ fn a_refused_client_fails_its_waiting_calls_and_works_again_later() {
 
 #[test]
 fn a_cache_without_a_quorum_keeps_its_data_and_tells_since_when() {
+    record();
     let begun = Instant::now();
     let cluster = open_with(2, |_, config| hasty(config));
     let stores = [cluster.store_at(0), cluster.connect(&[0], "worker", Access::all())];
@@ -83,6 +88,8 @@ fn a_cache_without_a_quorum_keeps_its_data_and_tells_since_when() {
         });
         assert_eq!(cache.len().unwrap(), 1);
     }
+    let warning = ["no member serves the client"];
+    cluster.wait_until("the warning", || has_warned(&cluster.at(0), &warning));
     cluster.start(1).wait().unwrap();
     cluster.wait_until("the return", || caches.iter().all(|it| it.stale_since().is_none()));
 }

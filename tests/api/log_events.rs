@@ -26,6 +26,16 @@ pub(crate) fn logged(node: &Node, level: Level) -> Vec<String> {
     own.map(|(_, fields)| fields.clone()).collect()
 }
 
+/// Returns whether a node or a client of the cluster of `node` has warned with all these texts.
+pub(crate) fn has_warned(node: &Node, texts: &[&str]) -> bool {
+    let source = format!("cluster={};", node.status().cluster);
+    EVENTS.lock().iter().any(|(level, fields)| {
+        *level == Level::WARN
+            && fields.contains(&source)
+            && texts.iter().all(|it| fields.contains(it))
+    })
+}
+
 struct EventRecorder;
 
 impl Subscriber for EventRecorder {

@@ -159,7 +159,7 @@ impl SnapshotWorker {
         };
         let mut wal = self.wal.lock();
         drop((wal.take(), self.staging.lock().take(), self.catch_up.take()));
-        // Another attempt would set complete new files aside, in place of the former member's.
+        // If the new files are complete, a retry would replace the files that were set aside.
         let may_repeat = || match self.dirs.identity() {
             Ok(found) => found.is_none_or(|it| it.owner.incarnation != plan.identity.incarnation),
             Err(error) => error.is_corrupt(),

@@ -2,9 +2,10 @@
 
 use crate::entry::{ConfState, Entry, EntryKind, LogPosition, SnapshotMetadata};
 use crate::error::{Error, Result};
-use crate::ids::{BootId, Index, NodeId};
+use crate::ids::Index;
+use crate::node::driver::StateRecovery;
 use crate::replication::consensus::stopped::{conf_after, own_commit};
-use crate::state_machine::{Genesis, StateMachine};
+use crate::state_machine::{Genesis, MachineLimits, StateMachine};
 use crate::storage::stopped::{DamageSink, LogRun, StoppedDirs, missing_snapshot_error};
 
 /// Receives an entry, the configuration after it, and whether it is known to be committed.
@@ -53,17 +54,17 @@ pub(super) fn replay(
     applies_uncommitted: bool,
     sink: &mut DamageSink<'_>,
 ) -> Result<ReplayedState> {
-    let mut machine = restore_newest_snapshot(dirs, runs, sink)?;
-    // No caller waits for the responses.
-    machine.respond_only_to(NodeId::default(), BootId::default());
-    let (mut committed, mut lost_value) = (machine.applied().0, None);
+    let mut recovery = restore_newest_snapshot(dirs, runs, sink)?;
+    // Only the values of the snapshot stay on disk.
+    recovery.value_budget = u64::MAX;
+    let (mut committed, mut lost_value) = (recovery.machine.applied().0, None);
     for run in runs {
-        let (index, term) = machine.applied();
+        let (index, term) = recovery.machine.applied();
         if !run.continues(LogPosition { index, term }) {
             continue;
         }
 
-        let base = SnapshotMetadata { index, term, conf: machine.conf().clone() };
+        let base = SnapshotMetadata { index, term, conf: recovery.machine.conf().clone() };
         let mut result = Ok(());
         read_entries(dirs, run, base, index, &mut |entry, conf, is_committed| {
             if is_committed {
@@ -72,11 +73,8 @@ pub(super) fn replay(
             if result.is_err() || lost_value.is_some() || !(is_committed || applies_uncommitted) {
                 return;
             }
-            if entry.kind == EntryKind::ConfChange {
-                return result = machine.apply_conf(entry, conf.clone());
-            }
-            result = machine.replay(entry, u64::MAX).map(|flow| {
-                lost_value = flow.break_value().map(|error| {
+            result = recovery.replay(vec![entry.clone()], |_| Some(conf.clone())).map(|error| {
+                lost_value = error.map(|error| {
                     let text = format!("log entry {} needs a value that is lost", entry.index);
                     Error::new(error.kind(), text).because(error)
                 });
@@ -84,6 +82,7 @@ pub(super) fn replay(
         })?;
         result?;
     }
+    let mut machine = recovery.machine;
     machine.publish();
     let has_gap = matches!(runs, [run] if run.floor() > machine.applied().0);
     let obstacle = lost_value.or_else(|| has_gap.then(missing_snapshot_error));
@@ -97,20 +96,17 @@ fn restore_newest_snapshot(
     dirs: &StoppedDirs,
     runs: &[LogRun],
     sink: &mut DamageSink<'_>,
-) -> Result<StateMachine> {
-    let restore = |key| -> Result<StateMachine> {
-        let (header, mut sections) = dirs.open_snapshot(key)?;
-        let mvcc = dirs.snapshots.history().load(&header, &mut sections, 0)?;
-        let machine = StateMachine::restore_with(mvcc, &mut sections, &header.metadata)?;
-        sections.verify().map(|_| machine)
-    };
+) -> Result<StateRecovery> {
+    let (cluster, history) = (dirs.cluster, dirs.snapshots.history());
+    let mut recovery = StateRecovery::new(cluster, MachineLimits::default(), 0, history, 0);
     for (key, path) in dirs.snapshot_files()? {
-        match restore(key) {
-            Ok(machine) => return Ok(machine),
+        match dirs.snapshots.restore(Some(key), &mut recovery) {
+            Ok(_) => return Ok(recovery),
             Err(error) => sink.report(&path, error)?,
         }
     }
     let metadata = runs.first().and_then(LogRun::genesis).ok_or_else(missing_snapshot_error)?;
-    let (cluster, metadata) = (dirs.cluster, metadata.clone());
-    Ok(StateMachine::new(Genesis { cluster, metadata, ..Genesis::default() }))
+    let genesis = Genesis { cluster, metadata: metadata.clone(), ..Genesis::default() };
+    recovery.machine = StateMachine::new(genesis);
+    Ok(recovery)
 }

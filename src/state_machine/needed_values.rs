@@ -61,19 +61,6 @@ impl StateMachine {
         self.unfinished.is_none() && !self.keeps_values && self.mvcc.evict(budget, work)
     }
 
-    /// Applies a command of a stored log, and keeps the memory bounded. Blocks.
-    ///
-    /// Fails like [`apply`](Self::apply). If a value that the entry needs cannot be read, this
-    /// changes nothing, and breaks with that error.
-    pub fn replay(&mut self, entry: &Entry, value_budget: u64) -> Result<ControlFlow<Error>> {
-        if let Err(error) = self.read_values(entry) {
-            return Ok(ControlFlow::Break(error));
-        }
-        self.apply(entry)?;
-        self.limit_memory(value_budget);
-        Ok(ControlFlow::Continue(()))
-    }
-
     /// Frees garbage and evicts values, if a member that opens has accumulated too many.
     ///
     /// Freeing a record takes longer than applying an entry, so the node frees the rest later.

@@ -39,4 +39,5 @@ pub use self::mailbox::Mailbox;
 pub use self::open::open;
 #[cfg(any(test, feature = "internals"))]
 pub use self::open::{OpenedMember, create};
+pub(crate) use self::recovery::StateRecovery;
 pub use self::worker::SnapshotWorker;

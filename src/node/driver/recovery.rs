@@ -1,10 +1,9 @@
 //! The state of a member, built from its newest snapshot and the log while the log is being read.
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
 
-use crate::entry::{Entry, EntryKind};
-use crate::error::Result;
+use crate::entry::{ConfState, Entry, EntryKind};
+use crate::error::{Error, Result};
 use crate::ids::{BootId, ClusterId, NodeId};
 use crate::state_machine::{Genesis, MachineLimits, StateMachine, encoded_raise};
 use crate::storage::{HistoryStore, SnapshotHeader, SnapshotReader, StateReceiver};
@@ -12,16 +11,16 @@ use crate::storage::{HistoryStore, SnapshotHeader, SnapshotReader, StateReceiver
 /// Applies the committed entries of the log, except the newest ones.
 ///
 /// The newest ones become the log in memory, for members that lag slightly, and the replica applies
-/// them. Older entries are dropped, so a long log needs little memory.
-pub(super) struct StateRecovery {
+/// them. Older entries are dropped, so a long log needs little memory. An inspection applies all.
+pub(crate) struct StateRecovery {
     cluster: ClusterId,
     limits: MachineLimits,
     /// The maximum size of `newest`.
     max_newest_bytes: u64,
     history: HistoryStore,
     /// The memory for values.
-    value_budget: u64,
-    pub(super) machine: StateMachine,
+    pub(crate) value_budget: u64,
+    pub(crate) machine: StateMachine,
     /// Committed entries that are not applied yet.
     pub(super) newest: VecDeque<Entry>,
     newest_bytes: u64,
@@ -30,7 +29,7 @@ pub(super) struct StateRecovery {
 }
 
 impl StateRecovery {
-    pub(super) fn new(
+    pub(crate) fn new(
         cluster: ClusterId,
         limits: MachineLimits,
         max_newest_bytes: u64,
@@ -49,6 +48,43 @@ impl StateRecovery {
             applied_bytes: 0,
         }
     }
+
+    /// Appends entries, and applies all but the newest. Blocks.
+    ///
+    /// Stops before a change of the configuration if `conf_after` does not know its result. Also
+    /// stops before an entry that needs an unreadable value, and returns the error of that read.
+    pub(crate) fn replay(
+        &mut self,
+        entries: Vec<Entry>,
+        conf_after: impl Fn(&Entry) -> Option<ConfState>,
+    ) -> Result<Option<Error>> {
+        // No caller waits for the responses.
+        self.machine.respond_only_to(NodeId::default(), BootId::default());
+        self.newest_bytes += entries.iter().map(Entry::log_bytes).sum::<u64>();
+        self.newest.extend(entries);
+        while self.newest_bytes > self.max_newest_bytes
+            && let Some(entry) = self.newest.front()
+        {
+            match entry.kind {
+                EntryKind::ConfChange => {
+                    let Some(conf) = conf_after(entry) else { break };
+                    self.machine.apply_conf(entry, conf)?;
+                }
+                EntryKind::Normal => {
+                    if let Err(error) = self.machine.read_values(entry) {
+                        return Ok(Some(error));
+                    }
+                    self.machine.apply(entry)?;
+                    self.machine.limit_memory(self.value_budget);
+                }
+            }
+            self.newest_bytes =
+                self.newest_bytes.checked_sub(entry.log_bytes()).expect("the entry was counted");
+            self.applied_bytes += entry.log_bytes();
+            self.newest.pop_front();
+        }
+        Ok(None)
+    }
 }
 
 impl StateReceiver for StateRecovery {
@@ -61,34 +97,21 @@ impl StateReceiver for StateRecovery {
             self.machine = StateMachine::restore_with(mvcc, sections, &header.metadata)?;
         }
         self.machine.set_limits(limits);
-        // No caller waits for the responses.
-        self.machine.respond_only_to(NodeId::default(), BootId::default());
         Ok(())
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<()> {
-        self.newest_bytes += entries.iter().map(Entry::log_bytes).sum::<u64>();
         // The open must fail before it changes a file, if such a raise has an effect.
         let mut raises = entries.iter().filter_map(|entry| encoded_raise(&entry.data));
         if raises.any(|format| format > self.limits.formats.newest()) {
             self.max_newest_bytes = 0;
         }
-        self.newest.extend(entries);
         // Only consensus can apply a change of the configuration, so it gets all entries from
-        // there.
-        while self.newest_bytes > self.max_newest_bytes
-            && let Some(entry) = self.newest.front().filter(|entry| entry.kind == EntryKind::Normal)
+        // there. If a value is lost, the replica asks the other members for it.
+        if let Some(error) = self.replay(entries, |_| None)?
+            && self.machine.members().len() <= 1
         {
-            match self.machine.replay(entry, self.value_budget)? {
-                ControlFlow::Continue(()) => {}
-                // The replica asks the other members for the value.
-                ControlFlow::Break(_) if self.machine.members().len() > 1 => break,
-                ControlFlow::Break(error) => return Err(error),
-            }
-            let entry = self.newest.pop_front().expect("the entry was just found");
-            self.newest_bytes =
-                self.newest_bytes.checked_sub(entry.log_bytes()).expect("the entry was counted");
-            self.applied_bytes += entry.log_bytes();
+            return Err(error);
         }
         self.machine.publish();
         Ok(())

@@ -180,7 +180,7 @@ impl SnapshotStore {
     /// Reads a snapshot completely, and passes its state to `receiver`.
     ///
     /// Without a snapshot, `receiver` restores the initial state.
-    pub(super) fn restore(
+    pub(crate) fn restore(
         &self,
         key: Option<LogPosition>,
         receiver: &mut dyn StateReceiver,

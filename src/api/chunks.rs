@@ -256,7 +256,7 @@ impl RangeChunks {
     fn start_read(&self) -> Result<ChunksState> {
         if let Some(pin) = &self.pin {
             // Fails if the node has shut down.
-            let reader = self.store.local_reader()?.expect("only a node has pins");
+            let reader = self.store.reader()?;
             return Ok(match read_chunk(reader, pin, &self.query)? {
                 (page, None) => ChunksState::Received(page),
                 (page, Some(missing)) => {

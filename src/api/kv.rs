@@ -14,7 +14,6 @@ use super::scope::Scope;
 use super::txn::{OpMethod, mismatch_error};
 use crate::api::Store;
 use crate::backend::Limits;
-use crate::backend::quota;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
 use crate::mvcc::KeyRange;
@@ -262,9 +261,7 @@ pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMu
         access.restriction(command).append_to(&mut payload);
     }
     check_request_size(payload.len(), &limits)?;
-    if let Some(reader) = store.local_reader()? {
-        quota::check(&limits, reader, command)?;
-    }
+    store.backend().check_quota(command)?;
     Ok(payload)
 }
 
@@ -297,9 +294,7 @@ pub(crate) fn encode_relayed(
         // The calls of locks use more operations than the lowest limit allows.
         txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;
     }
-    if let Some(reader) = store.local_reader()? {
-        quota::check(&limits, reader, command)?;
-    }
+    store.backend().check_quota(command)?;
     sent.attributes.extend(access.restriction(command).attributes);
     let mut payload = command.encode();
     sent.append_to(&mut payload);

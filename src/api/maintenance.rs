@@ -146,8 +146,7 @@ impl Method for HashMethod {
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         context.store.scope().check_whole_store("a hash")?;
         context.store.scope().check_maintenance("hash the store")?;
-        let is_local = !context.store.is_client();
-        context.submit(if is_local { Request::Pin } else { Request::lookup(Lookup::Hash(self.at)) })
+        context.submit(Request::lookup(Lookup::Hash(self.at)))
     }
 
     fn finish(&mut self, store: &Store, response: Response) -> Result<Steps<HashResponse>> {

@@ -22,20 +22,20 @@
 //!   applied, at most once.
 //! - No builder reads, changes or returns a key that its scope has not translated (`scope.rs`).
 //! - This module has no threads, timers or locks of its own. It works with every
-//!   [`Backend`](crate::backend::Backend).
+//!   [`Backend`](crate::backend::Backend). Only `direct_reads.rs` and the queues ask for its kind.
 
 mod access;
 mod attributes;
 mod cache;
 pub(crate) mod call;
-pub(crate) mod chunks;
+mod chunks;
 mod cleanup;
 mod cluster;
+mod direct_reads;
 #[expect(private_bounds, reason = "no user implements these traits")]
 pub(crate) mod kv;
 pub(crate) mod lease;
 mod maintenance;
-mod member_names;
 mod members;
 #[expect(private_bounds, reason = "no user implements these traits")]
 pub(crate) mod operation;
@@ -62,18 +62,17 @@ pub use access::Access;
 pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, Order, SortBy, decode_text};
 pub use attributes::Attributes;
 pub(crate) use attributes::attributes_changed;
-pub(crate) use cache::await_revision;
 pub use cache::{Cache, CacheBuilder, CacheChange, CacheQuery};
 pub(crate) use call::block_on;
 pub use call::{Call, Notice};
 pub use chunks::{ChunkIter, ChunkedRead, ChunksQuery, NextChunk, RangeChunks};
 pub(crate) use cleanup::{KeyAge, KeyDeletion, TrackedTxn};
 pub(crate) use cluster::{found, transfer_leader, wait_ready};
+pub(crate) use direct_reads::member_names;
 pub use kv::{Delete, DeleteMethod, Put, PutMethod};
 pub use lease::{Grant, GrantMethod, TimeToLive, TimeToLiveMethod};
 pub(crate) use lease::{keep_alive, leases, revoke};
 pub use maintenance::{Compact, CompactMethod, HashMethod, HashRead};
-pub(crate) use member_names::member_names;
 pub use members::{MemberWatcher, Members};
 pub use operation::Operation;
 pub use queue::{Enqueue, EnqueueResponse, QueueItem};

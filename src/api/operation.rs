@@ -14,10 +14,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call, yield_now};
+use super::call::{Method, MethodCall, Steps, impl_call, yield_now};
 use crate::api::Store;
-use crate::backend::{Freshness, LocalData, Lookup, Request, Response};
-use crate::error::{Error, Result};
+use crate::backend::{Freshness, Lookup, Response};
+use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{LongRead, MissingValues, MvccReader, ReadInSteps, STEP_KEYS};
 use crate::time::Instant;
@@ -197,55 +197,6 @@ impl<Q> Read<Q> {
     }
 }
 
-impl<Q: ReadQuery> Method for Read<Q> {
-    type NodeResponse = Response;
-    type Response = Q::Response;
-    const IS_WRITE: bool = false;
-
-    fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        let store = context.store;
-        self.query.prepare(store)?;
-        self.deadline = context.deadline();
-        let Some(local) = store.backend().local() else {
-            return context.submit(Request::lookup(self.query.to_lookup(self.freshness)));
-        };
-        if is_fresh(local, &self.freshness)? {
-            return self.run(store, local.reader()?).map(Submitted::Ready);
-        }
-        context.submit(Request::Read)
-    }
-
-    fn finish(&mut self, store: &Store, response: Response) -> Result<Steps<Q::Response>> {
-        match store.backend().local() {
-            Some(local) => self.run(store, local.response_reader()?),
-            None => self.query.convert(store, response),
-        }
-    }
-}
-
-impl<Q: ReadQuery> Read<Q> {
-    /// Runs the query on a state that is recent enough, unless the required revision is missing.
-    fn run(&mut self, store: &Store, reader: &MvccReader) -> Result<Steps<Q::Response>> {
-        let current = reader.revision();
-        if current < self.freshness.at_least {
-            return Err(Error::future_revision(self.freshness.at_least, current));
-        }
-        self.query.run(store, reader, self.deadline)
-    }
-}
-
-/// Returns whether the state of a member can be read now, without a request to the leader.
-pub(crate) fn is_fresh(local: &dyn LocalData, freshness: &Freshness) -> Result<bool> {
-    if local.leads_alone() {
-        return Ok(true);
-    }
-    if freshness.at_least.get() == 0 && freshness.max_staleness.is_none() {
-        return Ok(freshness.serializable);
-    }
-    let has_reached = local.reader()?.revision() >= freshness.at_least;
-    Ok(has_reached && freshness.max_staleness.is_none_or(|age| local.is_current_within(age)))
-}
-
 impl<R, Q: ReadQuery<Response = R>> Operation<R, Read<Q>> {
     pub(crate) fn read(store: &Store, query: Q) -> Self {
         Self::request(store, Read::new(query))
@@ -263,8 +214,8 @@ impl<R, Q: ReadQuery<Response = R>> Operation<R, Read<Q>> {
     ///
     /// Use this to read at least the data that another process has written or seen. If this member
     /// has reached the revision, the read sends no request to the leader. Otherwise it waits like a
-    /// linearizable read. It fails with [`is_future_revision`](Error::is_future_revision) if no
-    /// member has reached the revision yet. 0 means no bound.
+    /// linearizable read. It fails with [`is_future_revision`](crate::Error::is_future_revision)
+    /// if no member has reached the revision yet. 0 means no bound.
     ///
     /// If [`max_staleness`](Self::max_staleness) is set too, both conditions must hold.
     /// [`serializable`](Self::serializable) has no effect if one of the two is set.

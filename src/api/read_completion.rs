@@ -11,16 +11,11 @@ use crate::api::Store;
 use crate::backend::{Backend, Request, Submission, SubmitMode, check_response_size};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
-use crate::mvcc::{KeyValue, KeyValues, MissingValues, MvccReader, NeedsValues};
+use crate::mvcc::{KeyValue, KeyValues, MissingValues, NeedsValues};
 use crate::time::Instant;
 use crate::watch_hub::ValueLoader;
 
 impl Store {
-    /// Returns the reader of the node on which a read has begun.
-    pub(crate) fn response_reader(&self) -> Result<&MvccReader> {
-        self.backend().local().expect("only a node has stubs").response_reader()
-    }
-
     /// Asks the node for values. The response has the same keys, in the same order.
     ///
     /// Without a `deadline`, the request has the `request_timeout` of the node.

@@ -293,9 +293,7 @@ impl Store {
     ///
     /// [`is_closed`](crate::Error::is_closed) and [`is_halted`](crate::Error::is_halted).
     pub fn header(&self) -> Result<Header> {
-        if self.local_reader()?.is_none() {
-            self.check_open()?;
-        }
+        self.backend.check_readable()?;
         Ok(Header::new(self, self.info().revision))
     }
 
@@ -332,7 +330,7 @@ impl Store {
     ///   [`Node::close`](crate::Node::close) closes, and on a scoped or restricted handle.
     pub fn disconnect(&self) -> Call<()> {
         Call::new(self, async |context| {
-            if context.store.backend.local().is_some() || context.store.scope != Scope::default() {
+            if !context.store.backend.can_disconnect() || context.store.scope != Scope::default() {
                 let text = "only the unscoped and unrestricted handle of a client can disconnect";
                 return Err(Error::invalid(text));
             }

@@ -1,16 +1,16 @@
 //! How the calls of this module reach the backend of a handle.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::call::{PendingResponse, block_on};
+use super::call::{FromResponse, MethodCall, PendingResponse, PlainMethod, block_on};
 use super::{Scope, Store};
 use crate::backend::{
     Backend, BackendInfo, Limits, Request, Submission, SubmitMode, shutdown_error,
 };
 use crate::error::{Error, Result};
-use crate::mvcc::MvccReader;
 use crate::time::Instant;
 
 impl Store {
@@ -41,9 +41,15 @@ impl Store {
         &self.scope
     }
 
-    /// Returns a reader of the member's state, or `None` on a client.
-    pub(crate) fn local_reader(&self) -> Result<Option<&MvccReader>> {
-        self.backend.local().map(|local| local.reader()).transpose()
+    /// Submits a request that is no write, in a batch with those of other tasks.
+    pub(crate) async fn submit<R: FromResponse>(
+        &self,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<R> {
+        let mut call = MethodCall::new(self, PlainMethod::<R, false>::new(request));
+        call.set_timeout(timeout);
+        poll_fn(|context| call.poll(context)).await
     }
 
     /// Submits a request at once. Dropping the result cancels a request that only waits.
@@ -98,10 +104,5 @@ impl Store {
             Some(client) => format!("0{client:x}-{number:x}"),
             None => format!("{}-{number:x}", info.member),
         }
-    }
-
-    /// Returns whether the handle belongs to a client, which has no state of its own to read.
-    pub(crate) fn is_client(&self) -> bool {
-        self.backend().local().is_none()
     }
 }

@@ -20,6 +20,7 @@ use crate::format::{Format, FormatRange};
 use crate::ids::{ClusterId, NodeId, Revision, Term};
 use crate::managed_lease::LeaseReleases;
 use crate::mvcc::MvccReader;
+use crate::state_machine::Command;
 use crate::sync::oneshot;
 use crate::time::Instant;
 use crate::watch_hub::WatchSource;
@@ -43,6 +44,21 @@ pub trait Backend: Scheduler {
 
     /// Fails after the backend has shut down, with the error for all further requests.
     fn check_open(&self) -> Result<()>;
+
+    /// Fails if the backend serves no reads. For a node, see [`LocalData::reader`].
+    fn check_readable(&self) -> Result<()> {
+        self.local().map_or_else(|| self.check_open(), |local| local.reader().map(drop))
+    }
+
+    /// Fails if a command exceeds the quota. A client leaves this check to its member.
+    fn check_quota(&self, command: &Command) -> Result<()> {
+        self.local().map_or(Ok(()), |local| quota::check(&self.limits(), local.reader()?, command))
+    }
+
+    /// Returns whether a handle may close the backend with [`Request::EndSessions`].
+    fn can_disconnect(&self) -> bool {
+        false
+    }
 
     /// Returns whether the backend learns of new writes.
     fn connection_state(&self) -> ConnectionState {

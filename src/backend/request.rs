@@ -38,8 +38,6 @@ pub enum Request {
     EndSessions,
 
     // Only a node accepts the following requests.
-    /// Pins the local history, so that the caller can read it on its own thread.
-    Pin,
     /// Reads values from the disk. If `is_limited` is false, a full node accepts it too.
     Values {
         missing: MissingValues,
@@ -99,8 +97,12 @@ pub enum Lookup {
     },
     /// Returns the keys and values of the attributes in a range, as the member knows them.
     Attributes(KeyRange),
+    /// Hashes the keys up to a revision, by default the current one. A node responds with its
+    /// pinned history, which the caller hashes on its own thread.
+    Hash(Option<Revision>),
+    MemberNames,
 
-    // Only a client accepts the following lookups. On a node, the caller reads `LocalData` instead.
+    // On a node, the caller's task runs the following lookups: see `Store::look_up`.
     /// Runs a read-only transaction.
     Keys {
         txn: TxnCommand,
@@ -110,9 +112,6 @@ pub enum Lookup {
         query: ChunkQuery,
         freshness: Freshness,
     },
-    /// Hashes the keys up to a revision, by default the current one.
-    Hash(Option<Revision>),
-    MemberNames,
 
     // These have no timeout. Dropping the receiver cancels them.
     /// Waits until the member has reached a revision.

@@ -19,6 +19,16 @@ pub trait WatchSource {
     /// change up to it. The caller must hold no lock that a waker could take.
     fn catch_up(&self) -> Revision;
 
+    /// Returns the revision that a watch set reports as progress, which is at least `goal`.
+    fn progress_revision(&self, _goal: Revision) -> Revision {
+        self.catch_up()
+    }
+
+    /// Returns whether a watcher can have failed although `catch_up` returns no new revision.
+    fn is_interrupted(&self) -> bool {
+        false
+    }
+
     fn has_leader(&self) -> bool;
 
     /// Returns whether all watchers have ended, because the backend has shut down.

@@ -190,6 +190,17 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         &["crates/quorate-tcp/src/"],
         "the library opens no sockets and needs no runtime; the user chooses a Transport",
     ),
+    (
+        &["is_client()", "local()"],
+        &[
+            "src/api/direct_reads.rs",
+            "src/api/queue/",
+            "src/backend/",
+            "src/remote/server/link.rs",
+            "crates/quorate-sim/src/",
+        ],
+        "only direct reads distinguish a node from a client; use a Lookup or a method of Backend",
+    ),
     (&["std::env"], &[], "the library must not depend on the host process"),
     (
         &["std::process"],

@@ -45,7 +45,6 @@ use crate::time::Instant;
 use crate::waker_set::WakerSet;
 
 pub use self::callbacks::CacheChange;
-pub(crate) use self::wait::await_revision;
 
 /// A request that creates a [`Cache`], created by [`Store::cache`].
 ///
@@ -240,15 +239,12 @@ impl Cache {
     /// Without [contact](Store::connection_state) to the cluster, the cache keeps returning the
     /// last state that it knows. Check this if that state may be too old to use.
     pub fn stale_since(&self) -> Option<std::time::Instant> {
-        self.outage_since().or_else(|| {
-            let is_stale = self.read_current(|state| state.is_relisting).unwrap_or(true);
-            is_stale.then(|| self.shared.store.system_time(self.shared.state.lock().watched_at))
-        })
-    }
-
-    fn outage_since(&self) -> Option<std::time::Instant> {
         match self.shared.store.connection_state() {
-            ConnectionState::Connected => None,
+            ConnectionState::Connected => {
+                let shared = &*self.shared;
+                let is_stale = self.read_current(|state| state.is_relisting).unwrap_or(true);
+                is_stale.then(|| shared.store.system_time(shared.state.lock().watched_at))
+            }
             ConnectionState::Reconnecting { since, .. }
             | ConnectionState::Refused { since, .. } => Some(since),
         }
@@ -337,9 +333,9 @@ impl Cache {
     fn read_current<T>(&self, read: impl FnOnce(&CacheState) -> T) -> Result<T> {
         let shared = &*self.shared;
         shared.store.check_open()?;
-        let published = shared.store.backend().watches().catch_up();
-        // A client learns of no new revision while it is refused, but its watcher has the error.
-        if !shared.store.is_client() || self.outage_since().is_none() {
+        let watches = shared.store.backend().watches();
+        let published = watches.catch_up();
+        if !watches.is_interrupted() {
             let state = shared.state.lock();
             if state.revision() >= published {
                 return Ok(read(&state));

@@ -5,14 +5,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use super::{Cache, CacheState};
-use crate::api::Store;
 use crate::api::call::Call;
-use crate::api::scope::Scope;
-use crate::api::watch::Watch;
-use crate::backend::{Lookup, Request};
-use crate::error::Result;
+use crate::backend::Lookup;
 use crate::ids::Revision;
-use crate::mvcc::KeyRange;
 use crate::waker_set::WakerSlot;
 
 /// Creates a call that waits until a key of the cache has changed after `since`.
@@ -40,7 +35,8 @@ pub(super) fn reached(cache: &Cache, revision: Revision) -> Call<Revision> {
     let (store, cache) = (cache.shared.store.clone(), cache.clone());
     let reached = async move |_| {
         if cache.revision()? < revision {
-            await_revision(&cache.shared.store, revision).await?;
+            let lookup = Lookup::AwaitRevision(revision);
+            cache.shared.store.look_up(lookup, Duration::MAX).await?.complete().await?;
             cache.update(CacheState::request_progress)?;
         }
         let mut waker = WakerSlot::new(&cache.shared.wakers);
@@ -54,19 +50,4 @@ pub(super) fn reached(cache: &Cache, revision: Revision) -> Call<Revision> {
         .await
     };
     Call::new(&store, reached).waits_until("the cache has reached the revision")
-}
-
-/// Waits until the member of a handle has reached a revision.
-pub(crate) async fn await_revision(store: &Store, revision: Revision) -> Result<()> {
-    if store.is_client() {
-        let request = Request::lookup(Lookup::AwaitRevision(revision));
-        return store.start(request, Duration::MAX)?.await.map(drop);
-    }
-    // The next change of any key may be the one that reaches the revision.
-    let watch = Watch::new(&store.with_scope(Scope::default()), KeyRange::all());
-    while store.info().revision < revision {
-        let mut watcher = watch.clone().from_revision(revision).start()?;
-        poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
-    }
-    Ok(())
 }

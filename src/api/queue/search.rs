@@ -45,7 +45,7 @@ impl SharedQueue {
         let queue = &self.full_directory;
         self.store.check_open()?;
         self.store.scope().check_read(&item_range(queue))?;
-        let reader = self.store.local_reader()?.expect("a client asks its member instead");
+        let reader = self.store.reader()?;
         reader.view(|view| {
             let is_sufficient = pending_takes == 0 || count_available(view, queue)? > pending_takes;
             let max = if is_sufficient { usize::MAX } else { 0 };

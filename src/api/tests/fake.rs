@@ -331,7 +331,6 @@ impl FakeNodeState {
             Request::KeepAlive(lease) => Response::Applied(self.renew(lease)),
             Request::OpenLease(opening) => Response::Opened(self.open_lease(*opening)),
             Request::Lookup(lookup) => self.look_up(*lookup),
-            Request::Pin => Response::Pinned(self.machine.mvcc().pin_history()),
             Request::Read | Request::Transfer(_) | Request::EndSessions => Response::Done,
             other => panic!("`submit` does not accept {other:?}"),
         }
@@ -349,6 +348,7 @@ impl FakeNodeState {
             Lookup::Leases { filter, after } => {
                 Response::Leases((revision, machine.leases().page(&filter, after)))
             }
+            Lookup::Hash(_) => Response::Pinned(machine.mvcc().pin_history()),
             Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(&range)),
             other => panic!("`submit` does not accept {other:?}"),
         }
@@ -424,7 +424,6 @@ fn describe(request: &Request) -> String {
     match request {
         Request::Write(_) => "write".to_owned(),
         Request::Compact(_) => "physical compaction".to_owned(),
-        Request::Pin => "pin".to_owned(),
         Request::Values { .. } => panic!("a fake node has no files"),
         Request::Read => "read".to_owned(),
         Request::Transfer(to) => format!("transfer to {to}"),
@@ -437,7 +436,8 @@ fn describe(request: &Request) -> String {
             Lookup::Lease { lease, .. } => format!("lease info of {lease} and its keys"),
             Lookup::Leases { .. } => "list leases".to_owned(),
             Lookup::Attributes(_) => "attributes".to_owned(),
-            other => panic!("only a client accepts {other:?}"),
+            Lookup::Hash(_) => "pin".to_owned(),
+            other => panic!("`submit` does not accept {other:?}"),
         },
         Request::Timer => "sleep".to_owned(),
         Request::EndSessions => "end sessions".to_owned(),

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use super::Txn;
 use crate::api::call::{Notice, PendingResponse};
 use crate::api::watch::Watcher;
 use crate::api::{SessionRef, Store};
-use crate::backend::{KeyIdentity, Lookup, Request};
+use crate::backend::KeyIdentity;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::{KeyRange, KeyValue};
@@ -63,12 +63,7 @@ impl Fence {
     ) -> Result<Self> {
         let (full_key, lease) = (store.scope().full_key(key.clone())?, session_ref.lease());
         let identity = KeyIdentity { key: full_key, create_revision, lease };
-        let lookup = if store.is_client() {
-            let request = Request::lookup(Lookup::AwaitKeyGone(identity.clone()));
-            Some(Mutex::new(KeyLookup::Pending(store.start(request, Duration::MAX)?)))
-        } else {
-            None
-        };
+        let lookup = store.monitor_key(&identity)?.map(|it| Mutex::new(KeyLookup::Pending(it)));
         Ok(Self {
             store: store.clone(),
             session_ref,
@@ -116,7 +111,7 @@ impl Fence {
         let exists = match &self.lookup {
             Some(lookup) => lookup.lock().is_pending(&self.removal_wakers),
             None => {
-                let Ok(Some(reader)) = self.store.local_reader() else { return false };
+                let Ok(reader) = self.store.reader() else { return false };
                 let found = reader.get(&self.identity.key, None);
                 found.is_ok_and(|(_, kv)| kv.is_some_and(|kv| self.matches(&kv)))
             }

@@ -270,11 +270,12 @@ impl WatchSet {
         if self.progress == ProgressRequest::NotRequested {
             return None;
         }
+        let watches = self.store.backend().watches();
         // No watcher has delivered an event after this revision, so a notification can report it.
-        let newest = self.store.backend().watches().catch_up();
-        // The watchers of a client may never catch up with the revisions of its other responses.
-        let has_goal = self.store.is_client() && self.progress == ProgressRequest::Requested;
-        let matched = if has_goal { self.progress_goal } else { newest };
+        let matched = match self.progress {
+            ProgressRequest::Requested => watches.progress_revision(self.progress_goal),
+            _ => watches.catch_up(),
+        };
         self.progress_goal = matched;
         if let ProgressRequest::BlockedBy(id) = self.progress {
             let entry = self.watchers.get_mut(&id);

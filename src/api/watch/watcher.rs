@@ -153,14 +153,12 @@ impl Watcher {
         waker: Option<&Waker>,
     ) -> Poll<crate::Result<(Revision, Vec<KeyValue>)>> {
         let watch = Watch::from_cursor(&self.store, &*self.cursor);
-        if let Some(reader) = self.store.local_reader()?.filter(|_| self.relisting.is_none()) {
-            let (mut watcher, mut page) =
-                (watch.clone().start()?, reader.query(&self.list_query())?);
-            if matches!(reader.fill_cached(page.revision, &mut page), Ok(None)) {
-                let listed = watcher.continue_after(page);
-                *self = watcher;
-                return Poll::Ready(Ok(listed));
-            }
+        self.store.backend().check_readable()?;
+        if self.relisting.is_none()
+            && let Some((watcher, page)) = self.store.list_now(&watch)?
+        {
+            *self = watcher;
+            return Poll::Ready(Ok(self.continue_after(page)));
         }
         let list = || {
             let store = self.store.clone();

@@ -1,9 +1,6 @@
 //! Listing the holders and the waiters of a wait queue.
 
 use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
-use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
@@ -133,25 +130,14 @@ impl ContenderQuery {
         Ok(Contenders { holders: holders_first, waiters })
     }
 
-    /// Reads them from the state of a node, where the call waits for nothing between its steps.
-    fn read_locally(self) -> Result<Contenders> {
-        let mut call = Call::new(&self.store.clone(), async move |context| {
-            self.read(ReadMode::Waiting, &context).await
-        });
-        let mut context = Context::from_waker(Waker::noop());
-        loop {
-            if let Poll::Ready(result) = Pin::new(&mut call).poll(&mut context) {
-                return result;
-            }
-        }
-    }
-
     fn describe(&self, lease: LeaseId) -> String {
         let name = self.name.escape_ascii();
-        if self.store.is_client() {
+        let query = self.clone();
+        let read = async move |context| query.read(ReadMode::Waiting, &context).await;
+        let Some(contenders) = self.store.read_now(Call::new(&self.store, read)) else {
             return format!("call `contenders` to list the holders of \"{name}\"");
-        }
-        let Contenders { holders, waiters } = self.clone().read_locally().unwrap_or_default();
+        };
+        let Contenders { holders, waiters } = contenders.unwrap_or_default();
         if holders.is_empty() {
             return format!(
                 "this member knows no holder of \"{name}\": check that it has a leader"

@@ -263,12 +263,13 @@ impl Driver {
             Request::OpenLease(opening) => {
                 Input::OpenLease { request_id, opening: std::mem::take(opening), deadline }
             }
-            Request::Lookup(lookup) if matches!(**lookup, Lookup::Lease { .. }) => {
-                Input::Read { request_id, deadline }
-            }
+            Request::Lookup(lookup) => match **lookup {
+                Lookup::Lease { .. } => Input::Read { request_id, deadline },
+                Lookup::Hash(_) => Input::Pin { request_id },
+                _ => Input::Inspect { request_id },
+            },
             Request::Read => Input::Read { request_id, deadline },
-            Request::Lookup(_) | Request::ListMembers => Input::Inspect { request_id },
-            Request::Pin => Input::Pin { request_id },
+            Request::ListMembers => Input::Inspect { request_id },
             Request::Values { missing, .. } => {
                 let (files, stubs) =
                     (Arc::clone(&missing.files), std::mem::take(&mut missing.stubs));
@@ -421,7 +422,10 @@ fn look_up(replica: &Replica, request: &Request) -> Result<Response> {
             Response::Leases((revision, machine.leases().page(filter, *after)))
         }
         Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(range)),
-        _ => return Err(Error::invalid("only a client accepts this lookup")),
+        Lookup::MemberNames => Response::MemberNames(
+            replica.member_list().members.into_iter().map(|it| (it.id, it.name)).collect(),
+        ),
+        _ => return Err(Error::invalid("the event loop does not run this lookup")),
     })
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::Client;
+use crate::backend::ConnectionState;
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::watch_hub::{
@@ -45,6 +46,16 @@ impl WatchSource for Arc<Client> {
 
     fn catch_up(&self) -> Revision {
         self.state.lock().cx.info.revision
+    }
+
+    /// The watchers may never catch up with the revisions of the other responses.
+    fn progress_revision(&self, goal: Revision) -> Revision {
+        goal
+    }
+
+    /// A client learns of no new revision while it is refused, but its watchers have the error.
+    fn is_interrupted(&self) -> bool {
+        self.connection_state() != ConnectionState::Connected
     }
 
     fn has_leader(&self) -> bool {

@@ -210,6 +210,10 @@ impl Backend for ClientHandle {
         self.0.check_open()
     }
 
+    fn can_disconnect(&self) -> bool {
+        true
+    }
+
     fn connection_state(&self) -> ConnectionState {
         self.0.connection_state()
     }

@@ -26,11 +26,11 @@ impl ServedClient {
         seen: Revision,
     ) -> Result<MemberMessage> {
         self.store.check_open()?;
-        self.store.local_reader()?;
+        self.server.backend.check_readable()?;
         let (before, limits) = (self.store.info(), self.store.limits());
         // The read also keeps a new client from choosing a cluster that may never open.
         if before.cluster != cluster || before.revision < seen {
-            self.submit::<()>(Request::Read, limits.election_timeout).await?;
+            self.store.submit::<()>(Request::Read, limits.election_timeout).await?;
         }
         let info = self.store.info();
         if cluster.get() != 0 && (info.cluster != cluster || info.revision < seen) {

@@ -237,7 +237,7 @@ impl MemberLink {
         let task = async move {
             let result = match lookup {
                 Some(lookup) => client.look_up(id, lookup, timeout).await,
-                None => client.submit(Request::Read, timeout).await,
+                None => client.store.submit(Request::Read, timeout).await,
             };
             MemberMessage::Reply { id, response: result.unwrap_or_else(Response::Failed) }
         };
@@ -390,7 +390,7 @@ impl MemberLink {
                     && (info.cluster, info.member) == (last.cluster, last.member)
                     && !reports_shutdown(message)
                     && self.client.store.check_open().is_ok()
-                    && self.client.store.local_reader().is_ok() =>
+                    && self.client.server.backend.check_readable().is_ok() =>
             {
                 LinkStage::Welcomed(info)
             }

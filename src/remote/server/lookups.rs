@@ -1,30 +1,23 @@
-//! The lookups of clients, as calls on their restricted handles.
+//! Checks the access and the limits of the lookups of clients, and passes them to the node.
 
-use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::ServedClient;
-use crate::api::await_revision;
-use crate::api::call::{FromResponse, MethodCall, PlainMethod};
-use crate::api::chunks::read_chunk;
+use crate::api::call::FromResponse;
 use crate::api::kv::MIN_RELAYED_TXN_OPS;
-use crate::api::operation::{ReadQuery, is_fresh};
 use crate::backend::{
-    ChunkPage, ChunkQuery, Freshness, KeyHash, KeyIdentity, Lookup, MAX_RESPONSE_BYTES, Request,
-    Response,
+    ChunkQuery, Freshness, KeyHash, Lookup, MAX_RESPONSE_BYTES, Request, Response,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
 use crate::managed_lease::{LeaseInfo, LeaseState};
-use crate::membership::MemberList;
-use crate::mvcc::{KeyRange, MvccReader, STEP_KEYS};
+use crate::mvcc::STEP_KEYS;
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::TakeCommand;
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Command, LeaseKeys};
-use crate::vec_map::VecMap;
 
 /// The maximum size of the keys and values in a chunk.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
@@ -40,21 +33,19 @@ impl ServedClient {
         lookup: Lookup,
         timeout: Duration,
     ) -> Result<Response> {
-        let store = &self.store;
         match lookup {
             Lookup::Keys { txn, freshness } => {
                 self.read_keys(txn, freshness, timeout).await.map(Response::Keys)
             }
             Lookup::Chunk { query, freshness } => {
-                self.read_chunk(query, freshness, timeout).await.map(Response::Chunk)
+                self.read(Lookup::Chunk { query: self.limit_chunk(query)?, freshness }, timeout)
+                    .await
+            }
+            // The restricted handle checks the access to the key. A wait takes no turn.
+            Lookup::AwaitRevision(_) | Lookup::AwaitKeyGone(_) => {
+                self.store.look_up(lookup, timeout).await?.complete().await
             }
             // The futures of the rare lookups would make that of every read large.
-            Lookup::AwaitRevision(revision) => {
-                Box::pin(await_revision(store, revision)).await.map(|()| Response::Done)
-            }
-            Lookup::AwaitKeyGone(key) => {
-                Box::pin(self.await_key_gone(key)).await.map(|()| Response::Done)
-            }
             Lookup::AwaitItem(queue) => {
                 Box::pin(self.await_item(id, queue)).await.map(Response::Item)
             }
@@ -71,11 +62,11 @@ impl ServedClient {
             }
             Lookup::Leases { filter, after } => {
                 let filter = LeaseFilter { owner: store.scope().lease_filter().owner, ..filter };
-                self.submit(Request::lookup(Lookup::Leases { filter, after }), timeout).await?
+                store.submit(Request::lookup(Lookup::Leases { filter, after }), timeout).await?
             }
             Lookup::Attributes(range) => {
                 store.scope().check_maintenance("read attributes")?;
-                self.submit(Request::lookup(Lookup::Attributes(range)), timeout).await?
+                store.submit(Request::lookup(Lookup::Attributes(range)), timeout).await?
             }
             Lookup::Hash(at) => {
                 let hashed = store.hash().at(at.unwrap_or_default()).await?;
@@ -87,36 +78,13 @@ impl ServedClient {
                     compacted: hashed.compacted,
                 })
             }
-            Lookup::MemberNames => {
-                let list: MemberList = self.submit(Request::ListMembers, timeout).await?;
-                let names = list.members.into_iter().map(|member| (member.id, member.name));
-                Response::MemberNames(names.collect::<VecMap<_, _>>())
-            }
+            Lookup::MemberNames => store.submit(Request::lookup(lookup), timeout).await?,
             other => unreachable!("`look_up` handles {other:?}"),
         })
     }
 
-    pub(super) async fn submit<R: FromResponse>(
-        &self,
-        request: Request,
-        timeout: Duration,
-    ) -> Result<R> {
-        let mut call = MethodCall::new(&self.store, PlainMethod::<R, false>::new(request));
-        call.set_timeout(timeout);
-        poll_fn(|context| call.poll(context)).await
-    }
-
-    /// Returns the reader of this member when its state is recent enough.
-    async fn fresh_reader(&self, freshness: Freshness, timeout: Duration) -> Result<&MvccReader> {
-        if !is_fresh(self.server.backend.local().expect("a node serves clients"), &freshness)? {
-            self.submit::<()>(Request::Read, timeout).await?;
-        }
-        let reader = self.store.local_reader()?.expect("a node serves clients");
-        let current = reader.revision();
-        if current < freshness.at_least {
-            return Err(Error::future_revision(freshness.at_least, current));
-        }
-        Ok(reader)
+    async fn read(&self, lookup: Lookup, timeout: Duration) -> Result<Response> {
+        self.scan_turn.complete(self.store.look_up(lookup, timeout).await?).await
     }
 
     async fn read_keys(
@@ -130,21 +98,16 @@ impl ServedClient {
             return Err(Error::invalid("the transaction of a lookup is not read-only"));
         }
         txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;
-        txn.prepare(store)?;
+        store.scope().check_txn(&txn)?;
         let max_keys = limit_pages(&mut txn);
-        let steps = txn.run(store, self.fresh_reader(freshness, timeout).await?, None)?;
-        let response = self.scan_turn.complete(steps).await?;
+        let response = self.read(Lookup::Keys { txn, freshness }, timeout).await?;
+        let response = TxnCommandResponse::from_response(response)?;
         check_pages(&response, max_keys)?;
         store.check_response_size(|| response.data_bytes())?;
         Ok(response)
     }
 
-    async fn read_chunk(
-        &self,
-        mut query: ChunkQuery,
-        freshness: Freshness,
-        timeout: Duration,
-    ) -> Result<ChunkPage> {
+    fn limit_chunk(&self, mut query: ChunkQuery) -> Result<ChunkQuery> {
         query.range.check()?;
         self.store.scope().check_read(&query.range)?;
         if query.after.as_ref().is_some_and(|after| !query.range.contains(after)) {
@@ -152,9 +115,7 @@ impl ServedClient {
         }
         query.max_keys = query.max_keys.clamp(1, STEP_KEYS);
         query.max_bytes = query.max_bytes.min(MAX_CHUNK_BYTES);
-        let reader = self.fresh_reader(freshness, timeout).await?;
-        let (page, missing) = read_chunk(reader, &reader.pin(query.at)?, &query)?;
-        self.scan_turn.complete(self.store.finish_read(page, missing, None, |_, page| page)).await
+        Ok(query)
     }
 
     async fn read_lease(
@@ -173,25 +134,6 @@ impl ServedClient {
         let info =
             info.map(|(granted_ttl, remaining_ttl)| LeaseInfo { granted_ttl, remaining_ttl });
         Ok(LeaseState { revision: found.header.revision, info, keys: LeaseKeys::Listed(keys) })
-    }
-
-    async fn await_key_gone(&self, key: KeyIdentity) -> Result<()> {
-        loop {
-            let found = self.store.get(&key.key).serializable().await?;
-            if !found.kv.is_some_and(|kv| key.matches(&kv)) {
-                return Ok(());
-            }
-            let watch = self.store.watch(KeyRange::key(&key.key));
-            let mut watcher = watch.from_revision(found.header.revision.next()).start()?;
-            // The key can be attached to its lease again, but a loss is permanent.
-            let mut is_gone = false;
-            while !is_gone && let Some(Ok(batch)) = watcher.next().await {
-                is_gone = batch.events().iter().any(|event| !key.matches(event.kv()));
-            }
-            if is_gone {
-                return Ok(());
-            }
-        }
     }
 
     async fn await_item(&self, id: u64, queue: Bytes) -> Result<Bytes> {

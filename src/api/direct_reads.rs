@@ -1,0 +1,197 @@
+//! The direct path of reads, which is where a handle distinguishes a node from a client.
+//!
+//! On a node, the caller's task reads the published state, so the event loop has no work that grows
+//! with the data. A client sends a [`Lookup`], which its member runs with [`Store::look_up`].
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use super::call::{Call, CallContext, Method, PendingResponse, Steps, SubmitContext, Submitted};
+use super::chunks::read_chunk;
+use super::operation::{Read, ReadQuery, read_in_steps};
+use super::{Scope, Store, Watch, Watcher};
+use crate::backend::{Freshness, KeyIdentity, LocalData, Lookup, Request, Response};
+use crate::error::{Error, Result};
+use crate::ids::{NodeId, Revision};
+use crate::mvcc::{KeyRange, MvccReader, RangePage};
+use crate::vec_map::{VecMap, VecSet};
+
+impl<Q: ReadQuery> Method for Read<Q> {
+    type NodeResponse = Response;
+    type Response = Q::Response;
+    const IS_WRITE: bool = false;
+
+    fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
+        let store = context.store;
+        self.query.prepare(store)?;
+        self.deadline = context.deadline();
+        let Some(local) = store.backend().local() else {
+            return context.submit(Request::lookup(self.query.to_lookup(self.freshness)));
+        };
+        if is_fresh(local, &self.freshness)? {
+            let reader = check_reached(local.reader()?, &self.freshness)?;
+            return self.query.run(store, reader, self.deadline).map(Submitted::Ready);
+        }
+        context.submit(Request::Read)
+    }
+
+    fn finish(&mut self, store: &Store, response: Response) -> Result<Steps<Q::Response>> {
+        let Some(local) = store.backend().local() else {
+            return self.query.convert(store, response);
+        };
+        let reader = check_reached(local.response_reader()?, &self.freshness)?;
+        self.query.run(store, reader, self.deadline)
+    }
+}
+
+impl Store {
+    /// Begins a lookup on any backend, and returns the steps that are left.
+    ///
+    /// The caller checks the access for reads. On a node, the queues serve [`Lookup::AwaitItem`].
+    pub(crate) async fn look_up(
+        &self,
+        lookup: Lookup,
+        timeout: Duration,
+    ) -> Result<Steps<Response>> {
+        match (!self.is_client(), lookup) {
+            (true, Lookup::Keys { txn, freshness }) => {
+                let reader = self.fresh_reader(freshness, timeout).await?;
+                read_in_steps(self, reader, &txn, None, |_, response| Response::Keys(response))
+            }
+            (true, Lookup::Chunk { query, freshness }) => {
+                let reader = self.fresh_reader(freshness, timeout).await?;
+                let (page, missing) = read_chunk(reader, &reader.pin(query.at)?, &query)?;
+                Ok(self.finish_read(page, missing, None, |_, page| Response::Chunk(page)))
+            }
+            (true, Lookup::AwaitRevision(revision)) => {
+                Ok(Steps::of(self.with_scope(Scope::default()).await_revision(revision)))
+            }
+            (true, Lookup::AwaitKeyGone(key)) => Ok(Steps::of(self.clone().await_key_gone(key))),
+            (_, other) => self.start(Request::lookup(other), timeout)?.await.map(Steps::Done),
+        }
+    }
+
+    /// Returns the reader of the node when its state is recent enough.
+    async fn fresh_reader(&self, freshness: Freshness, timeout: Duration) -> Result<&MvccReader> {
+        if !is_fresh(self.node_data(), &freshness)? {
+            self.submit::<()>(Request::Read, timeout).await?;
+        }
+        check_reached(self.reader()?, &freshness)
+    }
+
+    async fn await_revision(self, revision: Revision) -> Result<Response> {
+        while self.info().revision < revision {
+            // The next change of any key may be the one that reaches the revision.
+            let mut watcher = self.watch(KeyRange::all()).from_revision(revision).start()?;
+            poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
+        }
+        Ok(Response::Done)
+    }
+
+    async fn await_key_gone(self, key: KeyIdentity) -> Result<Response> {
+        let name = self.scope().strip_key(&key.key);
+        loop {
+            let found = self.get(&name).serializable().await?;
+            if !found.kv.is_some_and(|kv| key.matches(&kv)) {
+                return Ok(Response::Done);
+            }
+            let watch = self.watch(KeyRange::key(&name));
+            let mut watcher = watch.from_revision(found.header.revision.next()).start()?;
+            // The key can be attached to its lease again, but a loss is permanent.
+            let mut is_gone = false;
+            while !is_gone && let Some(Ok(batch)) = watcher.next().await {
+                is_gone = batch.events().iter().any(|event| !key.matches(event.kv()));
+            }
+            if is_gone {
+                return Ok(Response::Done);
+            }
+        }
+    }
+
+    /// Starts a request that ends when a key is gone. Returns `None` if the caller can read the key
+    /// directly instead, which is exact and needs no watcher.
+    pub(super) fn monitor_key(&self, key: &KeyIdentity) -> Result<Option<PendingResponse>> {
+        let request = self.is_client().then(|| Request::lookup(Lookup::AwaitKeyGone(key.clone())));
+        request.map(|request| self.start(request, Duration::MAX)).transpose()
+    }
+
+    /// Starts a watcher and reads its range. Returns `None` if that needs the network or the disk.
+    pub(super) fn list_now(&self, watch: &Watch) -> Result<Option<(Watcher, RangePage)>> {
+        let Some(local) = self.backend().local() else { return Ok(None) };
+        let (reader, watcher) = (local.reader()?, watch.start()?);
+        let mut page = reader.query(&watcher.list_query())?;
+        let is_whole = matches!(reader.fill_cached(page.revision, &mut page), Ok(None));
+        Ok(is_whole.then_some((watcher, page)))
+    }
+
+    /// Runs a call that makes only serializable reads. Returns `None` if they need the network.
+    pub(crate) fn read_now<T>(&self, mut call: Call<T>) -> Option<Result<T>> {
+        self.backend().local()?;
+        let mut context = Context::from_waker(Waker::noop());
+        loop {
+            if let Poll::Ready(result) = Pin::new(&mut call).poll(&mut context) {
+                return Some(result);
+            }
+        }
+    }
+
+    /// Returns the reader of the node on which a direct read has begun.
+    pub(super) fn reader(&self) -> Result<&MvccReader> {
+        self.node_data().reader()
+    }
+
+    /// Returns that reader also if the node has closed since.
+    pub(super) fn response_reader(&self) -> Result<&MvccReader> {
+        self.node_data().response_reader()
+    }
+
+    fn node_data(&self) -> &dyn LocalData {
+        self.backend().local().expect("only a node has direct reads")
+    }
+
+    /// Returns whether the handle belongs to a client, which has no state of its own to read.
+    pub(super) fn is_client(&self) -> bool {
+        self.backend().local().is_none()
+    }
+}
+
+/// Returns whether the state of a member can be read now, without a request to the leader.
+fn is_fresh(local: &dyn LocalData, freshness: &Freshness) -> Result<bool> {
+    if local.leads_alone() {
+        return Ok(true);
+    }
+    if freshness.at_least.get() == 0 && freshness.max_staleness.is_none() {
+        return Ok(freshness.serializable);
+    }
+    let has_reached = local.reader()?.revision() >= freshness.at_least;
+    Ok(has_reached && freshness.max_staleness.is_none_or(|age| local.is_current_within(age)))
+}
+
+/// Returns `reader`, unless its state lacks the required revision.
+#[inline]
+fn check_reached<'a>(reader: &'a MvccReader, freshness: &Freshness) -> Result<&'a MvccReader> {
+    let current = reader.revision();
+    if current < freshness.at_least {
+        return Err(Error::future_revision(freshness.at_least, current));
+    }
+    Ok(reader)
+}
+
+/// Returns the known names of at least these members. A node makes no request for that.
+pub(crate) async fn member_names(
+    context: &CallContext,
+    members: VecSet<NodeId>,
+) -> Result<VecMap<NodeId, String>> {
+    if let Some(local) = context.store.backend().local() {
+        return Ok(members
+            .into_iter()
+            .filter_map(|id| Some((id, local.member_name(id)?)))
+            .collect());
+    }
+    if members.is_empty() {
+        return Ok(VecMap::new());
+    }
+    context.submit(Request::lookup(Lookup::MemberNames)).await
+}

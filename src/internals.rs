@@ -14,6 +14,7 @@ pub use crate::entry::{
 pub use crate::error::ErrorKind;
 pub use crate::format::trial::{NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT};
 pub use crate::ids::BootId;
+pub use crate::lifecycle::{CoreStatus, NodeCore};
 pub use crate::managed_lease::{
     LeaseReleases, ManagedLease, ManagedLeaseId, PendingDeletion, deadline,
 };
@@ -36,16 +37,14 @@ pub use crate::replication::envelope::{
     is_about_members,
 };
 pub use crate::replication::inspect::{
-    BoundedSize, RepairCounts, ReplicaCounters, ReplicaInspector, ReplicaView, RetainedLog,
+    BoundedSize, NodeInspector, RepairCounts, ReplicaView, RetainedLog,
 };
 pub use crate::replication::io::{Input, LogWrite, Output, RequestId, SnapshotFile};
 pub use crate::replication::members::{
-    Answer, Contact, DirectoryState, Hello, HelloReply, JoinRequest, MemberInput, MemberPlan,
-    NodeReport, OldFiles, Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
+    Answer, Contact, Hello, HelloReply, JoinRequest, MemberInput, MemberPlan, NodeReport, OldFiles,
+    Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
 };
-pub use crate::replication::{
-    NodeIdentity, Replica, ReplicaSettings, ReplicaStatus, RestoredMember, RetentionPolicy,
-};
+pub use crate::replication::{NodeCounters, NodeIdentity, ReplicaSettings, RetentionPolicy};
 pub use crate::simulated_disk::{disk, rng};
 pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS};
 pub use crate::state_machine::queue::{ClaimTag, EnqueueCommand, TakeCommand, UnclaimCommand};

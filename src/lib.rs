@@ -264,6 +264,7 @@ pub mod inspect;
 #[cfg(any(test, feature = "internals"))]
 #[doc(hidden)]
 pub mod internals;
+mod lifecycle;
 mod managed_lease;
 mod membership;
 mod mvcc;

@@ -9,9 +9,9 @@ use crate::backend::{
 use crate::error::Result;
 use crate::format::Format;
 use crate::ids::{NodeId, Term};
+use crate::lifecycle::NodeCore;
 use crate::managed_lease::LeaseReleases;
 use crate::mvcc::MvccReader;
-use crate::replication::Replica;
 use crate::sync::atomic::Ordering;
 use crate::sync::thread;
 use crate::time::Instant;
@@ -73,7 +73,7 @@ impl Backend for NodeShared {
     fn connection_state(&self) -> ConnectionState {
         // The flag spares a connected node the driver lock.
         if !self.is_connected.load(Ordering::Acquire)
-            && let Some((since, reason)) = self.with_replica(Replica::outage)
+            && let Some((since, reason)) = self.with_core(NodeCore::outage)
         {
             return ConnectionState::Reconnecting { since: self.clock.system_time(since), reason };
         }
@@ -163,6 +163,6 @@ impl LocalData for NodeShared {
     }
 
     fn member_name(&self, member: NodeId) -> Option<String> {
-        self.with_replica(|replica| Some(replica.machine().members().get(member)?.name.clone()))
+        self.with_core(|core| Some(core.machine().members().get(member)?.name.clone()))
     }
 }

@@ -15,9 +15,9 @@ use crate::backend::{Backend, Request, Submission, SubmitMode};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
+use crate::lifecycle::NodeCore;
 use crate::membership::MemberState;
 use crate::remote::ClientServer;
-use crate::replication::Replica;
 use crate::state_machine::StateSnapshot;
 use crate::sync::atomic::Ordering;
 use crate::time::Instant;
@@ -466,7 +466,7 @@ impl std::fmt::Debug for Node {
 #[cfg(any(test, feature = "internals"))]
 impl Node {
     pub(crate) fn corrupt_state(&self, key: &[u8], value: &[u8]) {
-        self.shared.driver.lock().replica.corrupt_state(key, value);
+        self.shared.driver.lock().core.corrupt_state(key, value);
     }
 }
 
@@ -475,17 +475,15 @@ impl NodeShared {
     fn backup(&self, path: &Path) -> Result<Backup> {
         let _backup_lock = self.backup_lock.lock();
         let snapshot = self.intact_snapshot()?;
-        let incarnation = self.with_replica(|replica| replica.address().incarnation);
+        let incarnation = self.with_core(|core| core.address().incarnation);
         let pace = SnapshotPace::new(self);
         Backup::save(self.snapshots.vfs(), path, incarnation, &snapshot, || pace.pause())
     }
 
     /// Returns the current state for a backup.
     pub(super) fn intact_snapshot(&self) -> Result<StateSnapshot> {
-        let snapshot = self.with_replica(|replica| {
-            self.watch_hub
-                .check_not_diverged()
-                .map(|()| StateSnapshot::for_backup(replica.machine()))
+        let snapshot = self.with_core(|core| {
+            self.watch_hub.check_not_diverged().map(|()| StateSnapshot::for_backup(core.machine()))
         })?;
         if snapshot.metadata().index.get() == 0 {
             let text = "this node has no data yet: back up a member that is ready";
@@ -514,7 +512,7 @@ impl NodeShared {
     }
 
     fn remove_own_member(&self, timeout: Duration) -> Result<()> {
-        let state = self.with_replica(|replica| replica.status().state);
+        let state = self.with_core(|core| core.status().state);
         if matches!(state, MemberState::Searching | MemberState::Healing) {
             return Ok(());
         }
@@ -538,7 +536,7 @@ impl NodeShared {
         self.mailbox.start_drain();
         // The leadership comes first: a leader whose disk hangs can revoke no lease, but the next
         // leader can.
-        if let Some(to) = self.with_replica(Replica::successor) {
+        if let Some(to) = self.with_core(NodeCore::successor) {
             self.request(Request::Transfer(to), timeout / 4);
         }
         self.request(Request::EndSessions, timeout / 2);

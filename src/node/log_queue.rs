@@ -4,10 +4,10 @@
 //! sync. `docs/threads.md` describes which thread that is.
 //!
 //! Invariant: one thread uses the log at a time, because it takes the log out of the queue
-//! meanwhile. Batches therefore reach the disk in the order in which the replica requested them,
+//! meanwhile. Batches therefore reach the disk in the order in which the core requested them,
 //! and a report that a write is durable covers all earlier writes.
 //!
-//! If the disk has no room for a batch, the batch stays in the queue. To the replica, this looks
+//! If the disk has no room for a batch, the batch stays in the queue. To the core, this looks
 //! like a slow disk. The node thread lets the log thread try again, with increasing pauses.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,8 +17,8 @@ use std::time::Duration;
 use crate::agent::duration_histogram::DurationHistogram;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Index;
+use crate::lifecycle::NodeCore;
 use crate::node::driver::LogStorage;
-use crate::replication::Replica;
 use crate::replication::io::{Input, LogWrite};
 use crate::storage::{LogRoom, WalStats};
 use crate::sync::channel::{self, Receiver, RecvTimeoutError, Sender};
@@ -191,7 +191,7 @@ impl LogQueue {
 
     /// Records the last hard state of the node, and closes the log.
     fn finish(&self, shared: &NodeShared) {
-        let hard_state = shared.with_replica(Replica::final_hard_state);
+        let hard_state = shared.with_core(NodeCore::final_hard_state);
         let mut state = self.state.lock();
         while state.busy_since.is_some() {
             self.changed.wait(&mut state);

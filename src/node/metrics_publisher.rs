@@ -178,7 +178,7 @@ impl<'a> MetricsPublisher<'a> {
             return;
         }
         let shared = self.shared;
-        let write_durations = shared.driver.lock().replica.take_write_durations();
+        let write_durations = shared.driver.lock().core.take_write_durations();
         let histograms = [write_durations, shared.log.take_sync_durations()];
         let input = MetricsInput { status: Status::new(shared), is_running: !shared.has_ended() };
         let publish = || {

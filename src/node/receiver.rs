@@ -74,6 +74,6 @@ impl EnvelopeReceiver for NodeShared {
     }
 
     fn address(&self) -> String {
-        self.with_replica(|replica| replica.own_address().to_owned())
+        self.with_core(|core| core.own_address().to_owned())
     }
 }

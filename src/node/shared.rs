@@ -13,10 +13,10 @@ use crate::backend::Limits;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
+use crate::lifecycle::NodeCore;
 use crate::managed_lease::LeaseReleases;
 use crate::mvcc::MvccReader;
 use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker_error};
-use crate::replication::Replica;
 use crate::replication::io::Output;
 use crate::replication::members::SecretSeed;
 use crate::state_machine::{AttributesVersion, MachineLimits};
@@ -86,7 +86,7 @@ pub(super) struct NodeShared {
     pub(super) parked_until: AtomicU64,
     /// See [`LocalData::leads_alone`](crate::backend::LocalData::leads_alone).
     pub(super) leads_alone: AtomicBool,
-    /// See [`Replica::is_connected`].
+    /// See [`NodeCore::is_connected`].
     pub(super) is_connected: AtomicBool,
     /// The published state contains all writes acknowledged before this time, in nanoseconds. 0 if
     /// no such time is known.
@@ -106,7 +106,7 @@ pub(super) struct NodeShared {
 /// The transport, and the calls to it that an iteration has requested.
 ///
 /// The transport is application code. It is called after the iteration, without the driver lock.
-/// `Node::status` therefore never waits for it, and a panic in it does not harm the replica.
+/// `Node::status` therefore never waits for it, and a panic in it does not harm the core.
 struct Outbox {
     /// `None` once the node is closed.
     transport: Option<Box<dyn Transport>>,
@@ -162,7 +162,7 @@ impl NodeShared {
         let parker = Parker::new();
         let node_thread = parker.unparker().clone();
         let parts = ThreadParts { parker, worker: opened.worker, jobs };
-        let replica = &opened.driver.replica;
+        let core = &opened.driver.core;
         let node = Arc::new(Self {
             ids: Arc::default(),
             max_message_bytes: config.max_message_bytes,
@@ -177,12 +177,12 @@ impl NodeShared {
                 envelopes: Vec::new(),
                 messages: Vec::new(),
             }),
-            reader: replica.reader(),
-            attributes_version: replica.machine().attributes_version().clone(),
-            watch_hub: Arc::clone(replica.watch_hub()),
-            lease_releases: replica.lease_releases(),
-            term: AtomicU64::new(replica.term().get()),
-            format: AtomicU64::new(replica.format().get().into()),
+            reader: core.reader(),
+            attributes_version: core.machine().attributes_version().clone(),
+            watch_hub: Arc::clone(core.watch_hub()),
+            lease_releases: core.lease_releases(),
+            term: AtomicU64::new(core.term().get()),
+            format: AtomicU64::new(core.format().get().into()),
             driver: Mutex::new(opened.driver),
             // The member may have been closed before it released the log segments that all
             // snapshots cover. The log thread releases them now.
@@ -279,12 +279,12 @@ impl NodeShared {
                 return;
             }
             start_event_delay();
-            // A panic may leave the replica inconsistent. This is safe, because the node then halts
-            // and never uses the replica again.
+            // A panic may leave the core inconsistent. This is safe, because the node then halts
+            // and never uses the core again.
             let result = catch_unwind(AssertUnwindSafe(|| {
                 let execute = |output| self.execute(output, &mut outbox);
                 let responses = driver.run_once(|| self.clock.now(), &self.mailbox, execute)?;
-                self.publish(&driver.replica);
+                self.publish(&driver.core);
                 driver.assist_gc();
                 Ok(responses)
             }));
@@ -314,7 +314,7 @@ impl NodeShared {
         self.node_thread.unpark();
     }
 
-    /// Executes an output of the replica: queues the work for other threads and the transport.
+    /// Executes an output of the core: queues the work for other threads and the transport.
     fn execute(&self, output: Output, outbox: &mut Outbox) -> Result<()> {
         match output {
             Output::Send { to, lane, envelope } => outbox.envelopes.push((to, lane, envelope)),
@@ -337,20 +337,20 @@ impl NodeShared {
     }
 
     /// Publishes the values that callers read without the driver lock.
-    fn publish(&self, replica: &Replica) {
-        self.leads_alone.store(replica.leads_alone(), Ordering::Release);
-        self.is_connected.store(replica.is_connected(), Ordering::Release);
-        self.current_as_of.store(replica.current_as_of().nanos(), Ordering::Release);
-        self.term.store(replica.term().get(), Ordering::Release);
-        self.format.store(replica.format().get().into(), Ordering::Release);
-        self.ids.set(replica.address().cluster, replica.address().node);
+    fn publish(&self, core: &NodeCore) {
+        self.leads_alone.store(core.leads_alone(), Ordering::Release);
+        self.is_connected.store(core.is_connected(), Ordering::Release);
+        self.current_as_of.store(core.current_as_of().nanos(), Ordering::Release);
+        self.term.store(core.term().get(), Ordering::Release);
+        self.format.store(core.format().get().into(), Ordering::Release);
+        self.ids.set(core.address().cluster, core.address().node);
     }
 
-    /// Calls `read` with the replica, under the driver lock.
+    /// Calls `read` with the core, under the driver lock.
     ///
     /// This waits for at most one iteration or GC step, and never for application code.
-    pub(super) fn with_replica<T>(&self, read: impl FnOnce(&Replica) -> T) -> T {
-        read(&self.driver.lock().replica)
+    pub(super) fn with_core<T>(&self, read: impl FnOnce(&NodeCore) -> T) -> T {
+        read(&self.driver.lock().core)
     }
 
     /// Returns whether the node has shut down: it processes and writes nothing more.

@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::backend::quota::is_at_quota;
 use crate::format::Format;
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
+use crate::lifecycle::CoreStatus;
 use crate::membership::MemberState;
-use crate::replication::ReplicaStatus;
 use crate::replication::consensus::RaftRole;
 use crate::sync::atomic::Ordering;
 
@@ -252,37 +252,37 @@ pub struct StateHash {
 
 impl Status {
     pub(super) fn new(shared: &NodeShared) -> Self {
-        let (replica, stats, leases) = {
+        let (core, stats, leases) = {
             let driver = shared.driver.lock();
-            let machine = driver.replica.machine();
+            let machine = driver.core.machine();
             (driver.status(), machine.mvcc().stats(), machine.leases().iter().len())
         };
         let log = shared.log.stats();
-        let traffic = TrafficStatus::new(shared, &replica);
+        let traffic = TrafficStatus::new(shared, &core);
         Self {
             name: shared.name.clone(),
             id: shared.ids.node(),
             cluster: shared.ids.cluster(),
-            state: replica.state,
-            obstacle: replica.obstacle,
-            healings: replica.healings,
-            format: replica.format,
-            is_ready: replica.is_ready && !shared.has_ended() && !shared.mailbox.is_draining(),
+            state: core.state,
+            obstacle: core.obstacle,
+            healings: core.healings,
+            format: core.format,
+            is_ready: core.is_ready && !shared.has_ended() && !shared.mailbox.is_draining(),
             halted: shared.halted.get().map(ToString::to_string),
             raft: RaftStatus {
-                role: Role::of(replica.role),
-                leader: replica.leader,
-                leader_changes: replica.leader_changes,
-                term: replica.term,
-                commit: replica.commit,
-                applied: replica.applied,
-                first_index: replica.first_index,
-                last_index: replica.last_index,
+                role: Role::of(core.role),
+                leader: core.leader,
+                leader_changes: core.leader_changes,
+                term: core.term,
+                commit: core.commit,
+                applied: core.applied,
+                first_index: core.first_index,
+                last_index: core.last_index,
             },
             store: StoreStatus {
-                revision: replica.revision,
-                compacted: replica.compacted,
-                collected: replica.collected,
+                revision: core.revision,
+                compacted: core.compacted,
+                collected: core.collected,
                 longest_gc_step: Duration::from_nanos(
                     shared.longest_gc_step.load(Ordering::Relaxed),
                 ),
@@ -290,28 +290,28 @@ impl Status {
                 versions: stats.versions as u64,
                 data_bytes: stats.bytes as u64,
                 live_bytes: stats.live_bytes as u64,
-                value_bytes: replica.value_bytes,
+                value_bytes: core.value_bytes,
                 quota_bytes: shared.limits.quota_bytes,
                 is_at_quota: is_at_quota(&shared.limits, &shared.reader),
                 leases: leases as u64,
                 watchers: shared.watch_hub.watcher_count() as u64,
             },
             disk: DiskStatus {
-                is_full: replica.is_disk_full,
+                is_full: core.is_disk_full,
                 segments: log.segments,
                 log_bytes: log.bytes,
                 syncs: log.syncs,
                 snapshots: shared.snapshots.list().len() as u64,
-                snapshot_index: replica.snapshot_index,
-                snapshot_bytes: replica.snapshot_bytes,
-                history_file_bytes: replica.history_file_bytes,
-                damages: replica.repairs.damages,
-                restored_values: replica.repairs.restored_values,
+                snapshot_index: core.snapshot_index,
+                snapshot_bytes: core.snapshot_bytes,
+                history_file_bytes: core.history_file_bytes,
+                damages: core.counters.repairs.damages,
+                restored_values: core.counters.repairs.restored_values,
             },
             checks: CheckStatus {
-                divergence_alarm: replica.divergence_alarm,
-                checked_index: replica.checked_index,
-                incomplete: replica.incomplete_checks,
+                divergence_alarm: core.divergence_alarm,
+                checked_index: core.checked_index,
+                incomplete: core.counters.incomplete_checks,
             },
             traffic,
         }
@@ -319,11 +319,11 @@ impl Status {
 }
 
 impl TrafficStatus {
-    fn new(shared: &NodeShared, replica: &ReplicaStatus) -> Self {
-        let dropped = replica.dropped;
+    fn new(shared: &NodeShared, core: &CoreStatus) -> Self {
+        let dropped = core.counters.dropped;
         Self {
-            pending_writes: replica.pending_writes as u64,
-            failed_writes: replica.failed_writes,
+            pending_writes: core.pending_writes as u64,
+            failed_writes: core.failed_writes,
             dropped_envelopes: shared.rejected_envelopes.load(Ordering::Relaxed)
                 + dropped.malformed
                 + dropped.invalid,
@@ -336,7 +336,7 @@ impl TrafficStatus {
 impl StateHash {
     pub(super) fn new(shared: &NodeShared) -> Self {
         // Pin the state under the driver lock, and read it without the lock.
-        let snapshot = shared.with_replica(|replica| replica.machine().snapshot());
+        let snapshot = shared.with_core(|core| core.machine().snapshot());
         Self {
             applied: snapshot.metadata().index,
             revision: snapshot.revision(),

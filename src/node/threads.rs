@@ -192,7 +192,7 @@ fn run_node_thread(shared: &NodeShared, parker: &Parker, readers: &mut ValueRead
 
 /// The work of the node thread.
 impl NodeShared {
-    /// Reports to the replica when a log sync exceeds `slow_disk_timeout`, and when it is done.
+    /// Reports to the core when a log sync exceeds `slow_disk_timeout`, and when it is done.
     ///
     /// If the disk is full, this also lets the log thread look for room again.
     fn check_disk(&self, is_overdue: &mut bool) {

@@ -22,11 +22,13 @@ use super::io::{Output, Response};
 use super::lease_clock::LeaseTicker;
 use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::snapshots::Snapshots;
+use super::{NodeState, Replica};
 use crate::agent::{LeaseAgent, PendingWrites, WriteOwner};
 use crate::backend::{check_response_size, response_lost};
 use crate::entry::{ConfState, Entry, EntryKind};
 use crate::error::Result;
-use crate::ids::{Revision, Term};
+use crate::ids::{LeaseId, Revision, Term};
+use crate::managed_lease::ManagedLease;
 use crate::mvcc::{KeyValues, Mvcc, PREFETCH_KEYS};
 use crate::state_machine::{
     AppliedEntry, ClientWrite, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine,
@@ -58,7 +60,7 @@ impl ApplyQueue {
         self.committed.extend(entries);
     }
 
-    pub fn clear(&mut self) {
+    fn clear(&mut self) {
         self.committed.clear();
         self.prefetched = 0;
     }
@@ -127,17 +129,23 @@ pub struct ApplyOutcome {
 
 /// Changes the state machine, and updates the components that depend on its state.
 pub struct ApplyHandler<'a> {
-    pub cx: &'a mut Context,
-    pub apply_queue: &'a mut ApplyQueue,
-    pub machine: &'a mut StateMachine,
-    pub snapshots: &'a mut Snapshots,
-    pub client_responses: &'a mut ClientResponses,
-    pub writes: &'a mut PendingWrites,
-    pub leases: &'a mut LeaseAgent,
-    pub lease_clock: &'a mut LeaseTicker,
+    cx: &'a mut Context,
+    machine: &'a mut StateMachine,
+    writes: &'a mut PendingWrites,
+    leases: &'a mut LeaseAgent,
+    apply_queue: &'a mut ApplyQueue,
+    snapshots: &'a mut Snapshots,
+    client_responses: &'a mut ClientResponses,
+    lease_clock: &'a mut LeaseTicker,
 }
 
-impl ApplyHandler<'_> {
+impl<'a> ApplyHandler<'a> {
+    pub fn new(node: &'a mut NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, writes, leases, .. } = node;
+        let Replica { apply_queue, snapshots, client_responses, lease_clock, .. } = replica;
+        Self { cx, machine, writes, leases, apply_queue, snapshots, client_responses, lease_clock }
+    }
+
     /// Applies the next committed entry. Returns `None` if this iteration must apply no more.
     pub fn apply_next(&mut self) -> Result<Option<ApplyOutcome>> {
         let max_changes = self.cx.settings.max_changes;
@@ -233,6 +241,34 @@ impl ApplyHandler<'_> {
             CommandResponse::Superseded => self.cx.counters.superseded_entries += 1,
             _ => {}
         }
+    }
+
+    /// Updates the lease clock and the managed leases after an entry of `term` was applied.
+    fn update_leases(&mut self, term: Term, response: &CommandResponse) {
+        let ended = match response {
+            CommandResponse::Ticked { expired } => {
+                self.lease_clock.on_applied(self.cx.now, term);
+                &expired[..]
+            }
+            CommandResponse::Revoked { lease, .. } => std::slice::from_ref(lease),
+            _ => return,
+        };
+        // A repeated revocation returns the response of the first one. Since then, the id may have
+        // been granted to another lease, which must not end.
+        let is_gone = |id: &&LeaseId| self.machine.leases().get(**id).is_none();
+        for id in ended.iter().filter(is_gone) {
+            self.leases.on_lease_ended(self.cx, *id);
+        }
+    }
+
+    /// Updates the lease clock and the managed leases after a snapshot was installed.
+    pub fn on_leases_replaced(&mut self) {
+        self.lease_clock.on_state_replaced(self.cx.now);
+        // A lease with the same id but another grant index is a different lease.
+        let grant_index = |lease| self.machine.leases().get(lease).map(|it| it.granted_at);
+        let is_gone =
+            |lease: &ManagedLease| grant_index(lease.lease()) != Some(lease.id().grant_index);
+        self.leases.end_where(self.cx, is_gone);
     }
 
     /// Replaces the state with that of an installed snapshot.

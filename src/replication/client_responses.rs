@@ -95,11 +95,6 @@ impl ClientResponses {
         self.remove_oldest_while(|_, oldest| now.since(oldest.kept_at) >= MAX_AGE);
     }
 
-    /// Discards all responses, because the member starts again with another log.
-    pub fn clear(&mut self) {
-        *self = Self::default();
-    }
-
     /// Returns the whole response to a write, if this member has it.
     pub fn get(&self, write: &ClientWrite) -> Option<CommandResponse> {
         Some(self.by_write.get(&(write.origin, write.sequence))?.response.clone())

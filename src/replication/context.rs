@@ -2,85 +2,28 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
-use super::consensus::{ConsensusInit, RaftRole, RoleInfo};
+use bytes::Bytes;
+
+use super::consensus::{RaftRole, RoleInfo};
 use super::envelope::{EnvelopeAddress, EnvelopeBody};
-use super::io::{Output, RequestId, Response, SnapshotFile};
+use super::inbound::DroppedEnvelopes;
+use super::io::{Output, RequestId, Response};
 use super::log_cache::KEPT_QUEUE_ITEMS;
-use super::members::{DirectoryState, SecretSeed};
 use super::peers::Peers;
-use super::retention::RetentionPolicy;
+use super::repair::RepairCounts;
+use super::settings::ReplicaSettings;
 use crate::agent::{AgentContext, AgentEvent, AgentSettings, Deadlines};
 use crate::application_code::log_event;
 use crate::error::{Error, ErrorKind};
-use crate::format::{Format, FormatRange};
-use crate::ids::{BootId, ClusterId, Incarnation, NodeId};
+use crate::format::Format;
+use crate::ids::{BootId, ClusterId, Incarnation, NodeId, Term};
 use crate::managed_lease::ManagedLease;
-use crate::state_machine::{Origin, StateMachine};
+use crate::state_machine::{Command, Membership, Origin, StateMachine, set_header};
 use crate::time::Instant;
 
-/// The part of the configuration that the replica uses.
-#[derive(Clone, Debug)]
-pub struct ReplicaSettings {
-    /// The duration of a Raft tick: half a heartbeat interval.
-    pub tick: Duration,
-    pub heartbeat: Duration,
-    pub election: Duration,
-    pub snapshot_count: u64,
-    pub snapshot_log_bytes: u64,
-    pub snapshot_catchup_entries: u64,
-    /// The space that a disk keeps free in addition to that for the next snapshot.
-    pub disk_margin_bytes: u64,
-    pub value_memory_bytes: u64,
-    pub scrub_interval: Duration,
-    pub max_message_bytes: usize,
-    pub max_request_bytes: usize,
-    /// The maximum number of revisions that a pinned read or a watcher can be behind. Garbage
-    /// collection does not wait for slower readers.
-    pub max_pinned_revisions: u64,
-    /// The maximum size of the compacted history that only watchers need.
-    pub max_watch_history_bytes: u64,
-    pub retention: RetentionPolicy,
-    /// The maximum size of the live data. The history may use what the live data leaves.
-    pub quota_bytes: u64,
-    /// The maximum number of changes that one entry makes. It must be the same on all members. Only
-    /// tests use another value than [`MAX_CHANGES`](crate::state_machine::MAX_CHANGES).
-    pub max_changes: usize,
-    /// The maximum number of origins of clients, which likewise only tests change.
-    pub max_origins: usize,
-    pub name: String,
-    /// The address of this member, if its configuration sets one.
-    pub address: Option<String>,
-    pub seeds: Vec<String>,
-    pub token: String,
-    /// The minimum number of voters of a cluster that this node founds.
-    pub voters: usize,
-    pub found_if_all_empty: bool,
-    pub autopilot: bool,
-    pub remove_after: Duration,
-    pub promotion_delay: Duration,
-    pub invitation_ttl: Duration,
-    /// Zero if this member takes no part in state checks, except to respond.
-    pub state_check_interval: Duration,
-    /// The formats that the program supports, and those of them to which this member agrees.
-    pub formats: FormatRange,
-    pub agreed_formats: FormatRange,
-}
-
-impl ReplicaSettings {
-    /// Returns the time after which an unanswered message is sent again: two heartbeat intervals.
-    ///
-    /// A lost message is detected only by this timeout.
-    pub fn retry_interval(&self) -> Duration {
-        self.heartbeat * 2
-    }
-
-    /// Returns the timeout of stalled transfers and internal writes: ten election timeouts.
-    pub fn stall_timeout(&self) -> Duration {
-        self.election * 10
-    }
-}
+/// For how many election timeouts after a hello its address is used instead of the recorded one.
+const DETOUR_TIMEOUTS: u32 = 3;
 
 /// The identity that this node adds to each of its writes.
 #[derive(Clone, Copy, Debug)]
@@ -92,6 +35,11 @@ pub struct NodeIdentity {
 }
 
 impl NodeIdentity {
+    pub(super) fn origin(&self, sequence: u64, watermark: u64) -> Origin {
+        let Self { node, incarnation, boot } = *self;
+        Origin { node, incarnation, boot, sequence, watermark }
+    }
+
     /// Returns whether a write is from this boot of this member.
     pub fn has_made(&self, origin: &Origin) -> bool {
         (origin.node, origin.incarnation, origin.boot) == (self.node, self.incarnation, self.boot)
@@ -106,22 +54,20 @@ impl NodeIdentity {
     }
 }
 
-/// The state restored from a member's disk, or the empty state of a node that searches.
-pub struct RestoredMember {
-    pub identity: NodeIdentity,
-    pub cluster: ClusterId,
-    pub consensus_init: ConsensusInit,
-    pub machine: StateMachine,
-    pub saved_snapshot: Option<SnapshotFile>,
-    /// The size of the entries between the snapshot and the state of `machine`.
-    pub applied_bytes: u64,
-    pub directory: DirectoryState,
-    pub seed: SecretSeed,
+/// The components that an iteration asks for work. A tick asks all of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DueWork {
+    /// No input has arrived since the last iteration.
+    None,
+    /// Writes, reads, leases and consensus: requests have arrived, or the log is durable.
+    Requests,
+    /// Also members, snapshots, the log cache and watchers, for example after an applied entry.
+    All,
 }
 
-/// The numbers of rare events since the replica was opened, for the simulator.
+/// The numbers of rare events since the node was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaCounters {
+pub struct NodeCounters {
     /// Writes that were sent to a leader again.
     pub write_retries: RetryCounts,
     /// Read rounds and read-index requests that were repeated.
@@ -134,6 +80,10 @@ pub struct ReplicaCounters {
     pub deletions: u64,
     /// Received snapshots that replaced the state.
     pub installed_snapshots: u64,
+    /// State checks that have ended without the hash of some voter.
+    pub incomplete_checks: u64,
+    pub repairs: RepairCounts,
+    pub dropped: DroppedEnvelopes,
 }
 
 /// The numbers of retries, by cause.
@@ -154,11 +104,21 @@ pub struct Context {
     pub now: Instant,
     /// As last reported by consensus.
     pub role: RoleInfo,
+    /// When the last progress report of a leader arrived.
+    pub leader_heard_at: Option<Instant>,
+    /// The address of this member in the last list that contained it.
+    pub recorded_address: String,
+    /// Whether the log has this boot of this member.
+    pub is_announced: bool,
+    /// Whether the node is closing, and so must not become a new member.
+    pub is_closing: bool,
+    /// The work that the next iteration must do.
+    pub due: DueWork,
     /// Whether the state of this member is that of a cluster that accepts requests.
     pub is_open: bool,
     /// The format of the state of this member. Without a state, the oldest one that it supports.
     pub format: Format,
-    pub counters: ReplicaCounters,
+    pub counters: NodeCounters,
     /// Why this member takes no part in the cluster yet, for the errors of expired requests.
     pub obstacle: Option<String>,
     pub deadlines: Deadlines,
@@ -171,7 +131,6 @@ impl Context {
         identity: NodeIdentity,
         peers: Peers,
         now: Instant,
-        role: RoleInfo,
     ) -> Self {
         Self {
             format: settings.formats.oldest(),
@@ -179,17 +138,89 @@ impl Context {
             identity,
             peers,
             now,
-            role,
+            role: RoleInfo { role: RaftRole::Follower, term: Term::default(), leader: None },
+            leader_heard_at: None,
+            recorded_address: String::new(),
+            is_announced: false,
             is_open: true,
-            counters: ReplicaCounters::default(),
+            is_closing: false,
+            due: DueWork::All,
+            counters: NodeCounters::default(),
             obstacle: None,
             deadlines: Deadlines::default(),
             outputs: VecDeque::new(),
         }
     }
 
+    /// Returns the context of the next member of this node. Only the fields named here continue.
+    pub fn successor(&mut self, identity: NodeIdentity, peers: Peers) -> Self {
+        Self {
+            is_closing: self.is_closing,
+            counters: self.counters,
+            deadlines: std::mem::take(&mut self.deadlines),
+            outputs: std::mem::take(&mut self.outputs),
+            ..Self::new(self.settings.clone(), identity, peers, self.now)
+        }
+    }
+
     pub fn is_leader(&self) -> bool {
         self.role.role == RaftRole::Leader
+    }
+
+    /// Returns whether a state is that of this member, and not of a former member of this node.
+    pub fn owns(&self, machine: &StateMachine) -> bool {
+        machine.members().get(self.identity.node).is_some()
+    }
+
+    /// Encodes a command that this leader proposes only once, and never retries.
+    pub(super) fn encode_once(&self, command: &Command) -> Bytes {
+        let mut payload = command.encode();
+        set_header(&mut payload, self.format, &self.identity.origin(0, 0));
+        payload.freeze()
+    }
+
+    // ---- peers
+
+    /// Returns the address at which the other nodes reach this one.
+    pub fn own_address(&self) -> &str {
+        let settings = &self.settings;
+        let recorded = Some(&self.recorded_address).filter(|address| !address.is_empty());
+        let claimed = settings.address.as_ref().filter(|_| !self.is_announced);
+        claimed.or(recorded).unwrap_or(&settings.name)
+    }
+
+    /// Returns whether this member leads, or has heard from a leader within an election timeout.
+    pub fn has_contact(&self) -> bool {
+        let is_recent = |at| self.now.since(at) < self.settings.election;
+        self.is_leader() || self.leader_heard_at.is_some_and(is_recent)
+    }
+
+    pub fn is_responding(&self, id: NodeId) -> bool {
+        let last_heard = self.peers.by_id.get(&id).and_then(|peer| peer.last_heard);
+        last_heard.is_some_and(|at| self.now.since(at) < self.settings.election)
+    }
+
+    /// Sends the messages for a member to another address for a while, or to its own again.
+    ///
+    /// A member that moves repeats its hellos until the log has its address. If it stops before,
+    /// the detour expires.
+    pub fn set_detour(&mut self, id: NodeId, address: Option<&String>) {
+        let until = self.now.after(self.settings.election * DETOUR_TIMEOUTS);
+        if self.peers.is_member(id)
+            && let Some(peer) = self.peers.by_id.get_mut(&id)
+        {
+            peer.detour = address.filter(|it| **it != peer.address).map(|it| (until, it.clone()));
+            self.publish_peers();
+        }
+    }
+
+    /// Adopts the current members, and passes the other ones to the transport.
+    pub fn update_peers(&mut self, members: &Membership) {
+        self.peers.update(members);
+        if let Some(own) = self.peers.by_id.get(&self.identity.node) {
+            self.recorded_address.clone_from(&own.address);
+        }
+        self.publish_peers();
     }
 
     // ---- outputs
@@ -305,86 +336,12 @@ impl AgentContext for Context {
     }
 }
 
-/// A clock that counts the Raft ticks that are due: two per heartbeat interval.
-///
-/// After a pause (the process was stopped, or the machine slept), most of the missed ticks are
-/// skipped. Otherwise this node could start an election only because of its own pause, before it
-/// has processed the heartbeats that arrived meanwhile.
-#[derive(Debug)]
-pub struct Timekeeper {
-    tick: Duration,
-    /// When the next tick is due.
-    pub next_tick: Instant,
-    /// The maximum number of ticks returned at once: fewer than an election timeout.
-    max_burst: u32,
-}
-
-impl Timekeeper {
-    pub fn new(now: Instant, tick: Duration, election_ticks: usize) -> Self {
-        let max_burst =
-            u32::try_from(election_ticks / 4).expect("consensus limits the ticks").max(1);
-        Self { tick, next_tick: now.after(tick), max_burst }
-    }
-
-    /// Returns the number of ticks that became due since the last call.
-    pub fn take_due(&mut self, now: Instant) -> u32 {
-        let mut ticks = 0;
-        while self.next_tick <= now {
-            if ticks == self.max_burst {
-                self.next_tick = now.after(self.tick);
-                return ticks;
-            }
-            self.next_tick = self.next_tick.after(self.tick);
-            ticks += 1;
-        }
-        ticks
-    }
-}
-
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use crate::config::MIN_MESSAGE_BYTES;
-    use crate::ids::Term;
     use crate::membership::ClusterView;
-    use crate::state_machine::{Member, Membership};
-
-    /// Returns the default timers, and the lowest value of every limit.
-    pub fn test_settings() -> ReplicaSettings {
-        let second = Duration::from_secs(1);
-        ReplicaSettings {
-            tick: second / 20,
-            heartbeat: second / 10,
-            election: second,
-            snapshot_count: 0,
-            snapshot_log_bytes: 0,
-            disk_margin_bytes: 0,
-            snapshot_catchup_entries: 0,
-            value_memory_bytes: 0,
-            scrub_interval: second,
-            max_message_bytes: MIN_MESSAGE_BYTES,
-            max_request_bytes: MIN_MESSAGE_BYTES,
-            max_pinned_revisions: 0,
-            max_watch_history_bytes: 0,
-            retention: RetentionPolicy::default(),
-            quota_bytes: 0,
-            max_changes: 0,
-            max_origins: 0,
-            name: String::new(),
-            address: None,
-            seeds: Vec::new(),
-            token: String::new(),
-            voters: 1,
-            found_if_all_empty: false,
-            autopilot: false,
-            remove_after: second,
-            promotion_delay: second,
-            invitation_ttl: second,
-            state_check_interval: Duration::ZERO,
-            formats: FormatRange::SUPPORTED,
-            agreed_formats: FormatRange::SUPPORTED,
-        }
-    }
+    use crate::replication::test_settings;
+    use crate::state_machine::Member;
 
     /// Returns the context of member 1, which follows member 2 in term 4. There are three members.
     pub fn context() -> Context {
@@ -409,7 +366,7 @@ pub mod tests {
             ..Member::default()
         };
         peers.update(&Membership::new((1..=3).map(member)));
-        Context::new(settings, identity, peers, Instant::default(), role)
+        Context { role, ..Context::new(settings, identity, peers, Instant::default()) }
     }
 
     /// Removes all outputs, and returns the ids of the requests among them that have a response.
@@ -420,17 +377,5 @@ pub mod tests {
             _ => None,
         };
         outputs.filter_map(response).collect()
-    }
-
-    #[test]
-    fn ticks_are_regular_and_few_after_a_long_pause() {
-        let tick = Duration::from_nanos(10);
-        let mut time = Timekeeper::new(Instant::default(), tick, 20);
-        assert_eq!(time.take_due(Instant::from_nanos(9)), 0);
-        assert_eq!(time.take_due(Instant::from_nanos(10)), 1);
-        assert_eq!(time.take_due(Instant::from_nanos(35)), 2);
-        let ticks = time.take_due(Instant::from_nanos(1_000_000));
-        assert_eq!(ticks, 5, "a quarter of an election timeout");
-        assert_eq!(time.next_tick, Instant::from_nanos(1_000_010));
     }
 }

@@ -18,14 +18,16 @@ use super::consensus::{self, Consensus, Message, StepError};
 use super::context::Context;
 use super::disk::DiskState;
 use super::envelope::{Envelope, EnvelopeBody};
-use super::members::{Hello, ProgressReport};
+use super::members::{Admission, Hello, ProgressReport, ReplicaEnd};
 use super::reads::{PendingReads, ReadWaiter};
 use super::snapshots::Snapshots;
 use super::state_checks::HashReport;
+use super::{NodeState, Replica};
 use crate::application_code::log_event;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{Index, NodeId};
+use crate::ids::NodeId;
 use crate::mvcc::PositionList;
+use crate::state_machine::StateMachine;
 
 /// The numbers of dropped envelopes, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,55 +46,48 @@ pub enum ReplicaMessage {
     Hello(Box<Hello>),
     Progress(ProgressReport),
     Forward(Vec<Bytes>),
-    FetchRecords {
-        request: u64,
-        positions: PositionList,
-    },
-    Records {
-        request: u64,
-        records: Bytes,
-    },
-    Hash {
-        report: HashReport,
-        wants_reply: bool,
-    },
-    /// A Raft message that proves that this member has lost acknowledged entries.
-    EntriesLost,
+    FetchRecords { request: u64, positions: PositionList },
+    Records { request: u64, records: Bytes },
+    Hash { report: HashReport, wants_reply: bool },
 }
 
 /// Checks and dispatches envelopes. See the module documentation.
 pub struct EnvelopeHandler<'a> {
-    pub cx: &'a mut Context,
-    pub consensus: &'a mut Consensus,
-    pub disk: &'a mut DiskState,
-    pub reads: &'a mut PendingReads,
-    pub snapshots: &'a mut Snapshots,
-    pub dropped: &'a mut DroppedEnvelopes,
-    pub applied: Index,
-    /// A node that is not admitted accepts only hellos.
-    pub is_admitted: bool,
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    disk: &'a mut DiskState,
+    reads: &'a mut PendingReads,
+    consensus: &'a mut Consensus,
+    snapshots: &'a mut Snapshots,
+    admission: &'a mut Admission,
 }
 
-impl EnvelopeHandler<'_> {
+impl<'a> EnvelopeHandler<'a> {
+    pub fn new(node: &'a mut NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, disk, reads, .. } = node;
+        let Replica { consensus, snapshots, admission, .. } = replica;
+        Self { cx, machine, disk, reads, consensus, snapshots, admission }
+    }
+
     /// Takes the body out of an envelope, and drops it, handles it or returns it.
     pub fn handle(&mut self, envelope: &mut Envelope) -> Result<Option<ReplicaMessage>> {
         if !envelope.is_hello() && !self.cx.settings.formats.contains(envelope.format) {
-            self.dropped.malformed += 1;
+            self.cx.counters.dropped.malformed += 1;
             return Ok(None);
         }
         if !self.check_identities(envelope) {
-            self.dropped.identity += 1;
+            self.cx.counters.dropped.identity += 1;
             return Ok(None);
         }
         let Ok(body) = envelope.take_body() else {
-            self.dropped.malformed += 1;
+            self.cx.counters.dropped.malformed += 1;
             return Ok(None);
         };
         let Self { cx, disk, reads, snapshots, .. } = self;
         let from = envelope.from;
         match body {
             EnvelopeBody::Hello(hello) => return Ok(Some(ReplicaMessage::Hello(hello))),
-            _ if !self.is_admitted => {}
+            _ if !self.admission.is_admitted() => {}
             EnvelopeBody::Progress(report) => return Ok(Some(ReplicaMessage::Progress(report))),
             // Entries that the disk cannot store now would accumulate in memory. The leader sends
             // them again, or a snapshot in their place.
@@ -101,7 +96,7 @@ impl EnvelopeHandler<'_> {
                 if message.is_append() && !disk.reserve(cx, &message) {
                     message.remove_entries();
                 }
-                return self.step(from, message);
+                self.step(from, message)?;
             }
             EnvelopeBody::Forward(writes) => return Ok(Some(ReplicaMessage::Forward(writes))),
             EnvelopeBody::FetchRecords { request, positions } => {
@@ -128,9 +123,9 @@ impl EnvelopeHandler<'_> {
                 if consensus::is_valid_offer(term, &file.metadata)
                     && cx.settings.formats.contains(file.format)
                 {
-                    snapshots.on_offer(cx, self.applied, from, transfer, term, file);
+                    snapshots.on_offer(cx, self.machine.applied().0, from, transfer, term, file);
                 } else {
-                    self.dropped.malformed += 1;
+                    cx.counters.dropped.malformed += 1;
                 }
             }
             EnvelopeBody::Chunk { transfer, offset, bytes } => {
@@ -150,19 +145,19 @@ impl EnvelopeHandler<'_> {
     }
 
     /// Passes a Raft message to consensus. Fails if the logs of the members have diverged.
-    pub fn step(&mut self, from: NodeId, message: Message) -> Result<Option<ReplicaMessage>> {
+    pub fn step(&mut self, from: NodeId, message: Message) -> Result<()> {
         match self.consensus.step(from, message) {
-            Ok(()) => Ok(None),
+            Ok(()) => {}
             Err(StepError::Invalid(reason)) => {
                 log_event(
                     move || tracing::debug!(%from, reason, "dropped an invalid Raft message"),
                 );
-                self.dropped.invalid += 1;
-                Ok(None)
+                self.cx.counters.dropped.invalid += 1;
             }
-            Err(StepError::EntriesLost(_)) => Ok(Some(ReplicaMessage::EntriesLost)),
-            Err(StepError::Fatal(reason)) => Err(Error::new(ErrorKind::Halted, reason)),
+            Err(StepError::EntriesLost(_)) => self.admission.end(ReplicaEnd::Outdated),
+            Err(StepError::Fatal(reason)) => return Err(Error::new(ErrorKind::Halted, reason)),
         }
+        Ok(())
     }
 
     /// Returns whether this node accepts an envelope with this sender and this receiver.

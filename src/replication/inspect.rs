@@ -1,15 +1,14 @@
 //! Shows the internal state of a member to the checkers of the simulator.
 
-use super::Replica;
 use super::client_responses::MAX_CLIENT_RESPONSES_BYTES;
 use super::consensus::LogInspection;
-pub use super::context::ReplicaCounters;
-use super::members::MAX_REPORTS;
+use super::context::NodeCounters;
 use super::peers::{MAX_INCOMPLETE_MESSAGES, MAX_LARGE_MESSAGE_BYTES, MAX_STRANGERS};
 use super::reads::ReadWaiter;
 pub use super::repair::RepairCounts;
 use super::retention::TIME_SAMPLES;
 use super::snapshots::{MAX_PENDING_CHUNKS, MAX_PENDING_READS, MAX_READS_PER_MEMBER};
+use super::{NodeState, Replica};
 use crate::agent::managed_leases::MAX_MANAGED_LEASES;
 use crate::agent::pending_deletions::MAX_PROPOSED;
 use crate::entry::{ConfState, Entry, LogPosition};
@@ -30,11 +29,11 @@ pub struct ReplicaView<'a> {
 }
 
 impl<'a> ReplicaView<'a> {
-    pub(super) fn of(Replica { cx, consensus, machine, .. }: &'a Replica) -> Self {
+    pub fn of(NodeState { cx, machine, .. }: &'a NodeState, replica: &'a Replica) -> Self {
         let (index, term) = machine.applied();
         Self {
             incarnation: cx.identity.incarnation,
-            log: consensus.inspect_log(),
+            log: replica.consensus.inspect_log(),
             applied: LogPosition { index, term },
             conf: machine.conf(),
         }
@@ -91,72 +90,69 @@ pub struct RetainedLog {
     pub snapshot_log_bytes: u64,
 }
 
-/// Reads the internal state of a replica.
+/// Reads the internal state of a node.
 #[derive(Clone, Copy)]
-pub struct ReplicaInspector<'a> {
-    pub(super) replica: &'a Replica,
+pub struct NodeInspector<'a> {
+    pub(crate) node: &'a NodeState,
+    pub(crate) replica: Option<&'a Replica>,
 }
 
-impl<'a> ReplicaInspector<'a> {
-    /// Returns the configuration that consensus uses. The state machine may still lag.
-    pub fn active_conf(&self) -> ConfState {
-        self.replica.consensus.active_conf()
-    }
-
+impl<'a> NodeInspector<'a> {
     /// Returns the last committed entry that this member knows another one to have acknowledged.
     pub fn acknowledged_by(&self, id: NodeId) -> Index {
-        self.replica.cx.peers.by_id.get(&id).map(|peer| peer.acknowledged.0).unwrap_or_default()
+        self.node.cx.peers.by_id.get(&id).map(|peer| peer.acknowledged.0).unwrap_or_default()
     }
 
     /// Returns the newest view that this member believes.
     pub fn known_view(&self) -> &'a ClusterView {
-        &self.replica.cx.peers.view
+        &self.node.cx.peers.view
     }
 
     pub fn boot(&self) -> BootId {
-        self.replica.cx.identity.boot
+        self.node.cx.identity.boot
     }
 
     /// Returns whether the node speaks as the member in its data directory.
     pub fn is_member(&self) -> bool {
-        self.replica.admission.is_member()
+        self.replica.is_some()
     }
 
     pub fn has_divergence_alarm(&self) -> bool {
-        self.replica.checks.has_alarm()
+        self.node.is_diverged() || self.replica.is_some_and(|replica| replica.checks.has_alarm)
     }
 
-    pub fn counters(&self) -> ReplicaCounters {
-        self.replica.cx.counters
-    }
-
-    pub fn repair_counts(&self) -> RepairCounts {
-        self.replica.repair.counts
+    pub fn counters(&self) -> NodeCounters {
+        self.node.cx.counters
     }
 
     /// Returns whether the next committed entry waits for values from the disk.
     pub fn is_entry_waiting(&self) -> bool {
-        self.replica.values.entry.is_some()
+        self.node.values.entry.is_some()
     }
 
     /// Returns the number of writes whose outcome is not known yet.
     pub fn pending_writes(&self) -> usize {
-        self.replica.writes.len()
+        self.node.writes.len()
+    }
+
+    /// Returns the configuration that consensus uses. The state machine may still lag.
+    pub fn active_conf(&self) -> ConfState {
+        self.replica.map(|replica| replica.consensus.active_conf()).unwrap_or_default()
     }
 
     /// Returns the last log index that was reported as durable on this member.
     pub fn persisted_index(&self) -> Index {
-        self.replica.consensus.status().persisted
+        self.replica.map(|replica| replica.consensus.status().persisted).unwrap_or_default()
     }
 
     /// Returns the number of ticks until this member may vote for another leader.
     pub fn ticks_until_vote(&self) -> usize {
-        self.replica.consensus.ticks_until_vote()
+        self.replica.map_or(0, |replica| replica.consensus.ticks_until_vote())
     }
 
-    pub fn retained_log(&self) -> RetainedLog {
-        let Replica { cx, consensus, snapshots, .. } = self.replica;
-        RetainedLog {
+    pub fn retained_log(&self) -> Option<RetainedLog> {
+        let (cx, Replica { consensus, snapshots, .. }) = (&self.node.cx, self.replica?);
+        Some(RetainedLog {
             base: consensus.inspect_log().base.index,
             snapshot_index: snapshots.index(),
             outgoing_transfers: snapshots.outgoing.len(),
@@ -166,14 +162,12 @@ impl<'a> ReplicaInspector<'a> {
             max_catchup_entries: cx.settings.snapshot_catchup_entries,
             log_bytes: snapshots.log_bytes,
             snapshot_log_bytes: cx.settings.snapshot_log_bytes,
-        }
+        })
     }
 
-    /// Appends the sizes of all bounded collections. Call this only between event-loop iterations.
-    ///
-    /// The requests of this node's callers are not included: the mailbox limits them.
-    pub fn sizes(&self, out: &mut Vec<BoundedSize>) {
-        let Replica { cx, consensus, machine, writes, reads, leases, snapshots, .. } = self.replica;
+    pub(crate) fn sizes(&self, out: &mut Vec<BoundedSize>) {
+        let NodeState { cx, machine, writes, reads, leases, .. } = self.node;
+        let (origins, max_client_responses) = machine.client_stats();
         let members = cx.peers.others().len() + 1;
         let (windows, max_responses) = machine.dedup_stats();
         let peer_reads = |waiters: &[ReadWaiter]| {
@@ -182,35 +176,51 @@ impl<'a> ReplicaInspector<'a> {
         let round = reads.round.as_ref().map_or(0, |round| peer_reads(&round.waiters));
         let idle = reads.confirmed.values().filter(|reads| reads.waiters.is_empty()).count();
         let (released, deletions) = leases.releases.sizes();
-        // `settle` must leave none of these.
-        let unprocessed = self.replica.forwarded.payloads.len()
-            + self.replica.effects.len()
-            + snapshots.results.len();
         let sizes = [
             ("pending writes", writes.len(), MAX_WINDOW),
             ("members waiting for a read round", peer_reads(&reads.waiting), members),
             ("members in the running read round", round, members),
             ("confirmed indexes without waiting reads", idle, 0),
-            ("outgoing snapshot transfers", snapshots.outgoing.len(), members),
-            ("time samples", self.replica.retention.time_samples.len(), TIME_SAMPLES as usize + 2),
+            ("time samples", self.node.retention.time_samples.len(), TIME_SAMPLES as usize + 2),
             ("managed leases", leases.managed.len(), MAX_MANAGED_LEASES),
             // A managed lease is reported as released at most twice.
             ("released leases", released, MAX_MANAGED_LEASES * 2),
             ("pending deletions", deletions, MAX_PENDING_DELETIONS + MAX_WINDOW),
             ("known deletions", leases.deletions.known.len(), deletions),
             ("proposed deletions", leases.deletions.proposed(), MAX_PROPOSED),
-            // An iteration applies no further entry after `max_changes` changes, but its last entry
-            // can make up to `max_changes` more.
-            (
-                "changes in one iteration",
-                self.replica.apply_queue.work_done,
-                cx.settings.max_changes * 2,
-            ),
             ("dedup windows", windows, members),
             ("stored responses of one member", max_responses, MAX_WINDOW),
             ("known nodes", cx.peers.by_id.len(), MAX_STRANGERS + members),
-            ("reports of the search", self.replica.search.reports.len(), MAX_REPORTS),
+            ("client origins", origins, MAX_ORIGINS),
+            ("stored responses of one client", max_client_responses, CLIENT_WINDOW),
+        ];
+        out.extend(sizes.map(|(name, value, limit)| BoundedSize::new(name, value, limit)));
+        for peer in cx.peers.by_id.values() {
+            let (count, bytes) = (peer.incoming.0.len(), peer.incoming.bytes());
+            out.push(BoundedSize::new("incomplete messages", count, MAX_INCOMPLETE_MESSAGES));
+            let limit = MAX_LARGE_MESSAGE_BYTES;
+            out.push(BoundedSize::new("bytes of incomplete messages", bytes, limit));
+        }
+        self.node.values.sizes(out);
+        self.replica.into_iter().for_each(|replica| self.replica_sizes(replica, out));
+    }
+
+    fn replica_sizes(self, replica: &Replica, out: &mut Vec<BoundedSize>) {
+        let Replica { consensus, snapshots, proposals, effects, apply_queue, .. } = replica;
+        let (cx, response_bytes) = (&self.node.cx, replica.client_responses.bytes());
+        let members = cx.peers.others().len() + 1;
+        // An iteration must leave none of these.
+        let unprocessed =
+            proposals.forwarded.payloads.len() + effects.len() + snapshots.results.len();
+        let max_reads = MAX_READS_PER_MEMBER * (MAX_STRANGERS + members);
+        let sizes = [
+            ("outgoing snapshot transfers", snapshots.outgoing.len(), members),
+            // An iteration applies no further entry after `max_changes` changes, but its last entry
+            // can make up to `max_changes` more.
+            ("changes in one iteration", apply_queue.work_done, cx.settings.max_changes * 2),
             ("unprocessed effects", unprocessed, 0),
+            ("reads for other members", snapshots.reading.len(), max_reads),
+            ("bytes of responses to clients", response_bytes, MAX_CLIENT_RESPONSES_BYTES),
         ];
         out.extend(sizes.map(|(name, value, limit)| BoundedSize::new(name, value, limit)));
         for outgoing in snapshots.outgoing.values() {
@@ -225,26 +235,6 @@ impl<'a> ReplicaInspector<'a> {
         let chunks = snapshots.incoming.as_ref().map_or(0, |incoming| incoming.pending_chunks);
         let name = "snapshot chunks not stored yet";
         out.push(BoundedSize { name, value: chunks, limit: MAX_PENDING_CHUNKS });
-        for peer in cx.peers.by_id.values() {
-            let (count, bytes) = (peer.incoming.0.len(), peer.incoming.bytes());
-            out.push(BoundedSize::new("incomplete messages", count, MAX_INCOMPLETE_MESSAGES));
-            let limit = MAX_LARGE_MESSAGE_BYTES;
-            out.push(BoundedSize::new("bytes of incomplete messages", bytes, limit));
-        }
-        self.client_sizes(out);
-        self.replica.values.sizes(out);
-        let limit = MAX_READS_PER_MEMBER * (MAX_STRANGERS + members);
-        out.push(BoundedSize::new("reads for other members", snapshots.reading.len(), limit));
         consensus.sizes(out);
-    }
-
-    fn client_sizes(self, out: &mut Vec<BoundedSize>) {
-        let (origins, max_responses) = self.replica.machine.client_stats();
-        let bytes = self.replica.client_responses.bytes();
-        out.extend([
-            BoundedSize::new("client origins", origins, MAX_ORIGINS),
-            BoundedSize::new("stored responses of one client", max_responses, CLIENT_WINDOW),
-            BoundedSize::new("bytes of responses to clients", bytes, MAX_CLIENT_RESPONSES_BYTES),
-        ]);
     }
 }

@@ -1,4 +1,4 @@
-//! The inputs and outputs of a replica.
+//! The inputs and outputs of the core of a node.
 //!
 //! The event loop may pass [`Input`]s in any order. It must execute [`Output`]s in the order in
 //! which `poll` returns them, with one exception: a `Persist` may start before the `Send`s that
@@ -35,7 +35,7 @@ pub struct SnapshotFile {
     pub hash: u64,
 }
 
-/// An event that the replica handles.
+/// An event that the core handles.
 #[derive(Debug)]
 pub enum Input {
     /// Time has passed.
@@ -100,12 +100,12 @@ pub enum Input {
 
 impl Input {
     /// Returns whether the input only moves a write or a read along, or passes the time.
-    pub(super) fn serves_requests(&self) -> bool {
+    pub fn serves_requests(&self) -> bool {
         matches!(self, Self::Write { .. } | Self::Read { .. } | Self::Persisted(_) | Self::Time)
     }
 }
 
-/// An action that the event loop executes for the replica.
+/// An action that the event loop executes for the core.
 #[derive(Debug)]
 pub enum Output {
     /// Pass an envelope to the transport.

@@ -4,9 +4,11 @@ use super::consensus::Consensus;
 use super::context::Context;
 use super::disk::peer_room;
 use super::io::{RequestId, Response};
+use super::{NodeState, Replica};
 use crate::agent::AgentContext;
 use crate::error::{Error, ErrorKind};
 use crate::ids::{NodeId, Term};
+use crate::state_machine::StateMachine;
 use crate::time::Instant;
 
 /// The leaders that this member has known.
@@ -62,21 +64,25 @@ pub struct LeadershipTransfer {
 
 /// Starts and ends transfers of the leadership.
 pub struct LeadershipHandler<'a> {
-    pub cx: &'a mut Context,
-    pub consensus: &'a mut Consensus,
-    pub voters: &'a [NodeId],
-    pub transfer: &'a mut Option<LeadershipTransfer>,
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    consensus: &'a mut Consensus,
+    transfer: &'a mut Option<LeadershipTransfer>,
 }
 
-impl LeadershipHandler<'_> {
+impl<'a> LeadershipHandler<'a> {
+    pub fn new(node: &'a mut NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, .. } = node;
+        let Replica { consensus, transfer, .. } = replica;
+        Self { cx, machine, consensus, transfer }
+    }
+
     /// Starts a transfer for a caller.
     pub fn start_transfer(&mut self, request_id: RequestId, to: NodeId, deadline: Instant) {
         let cx = &mut *self.cx;
         if !cx.is_leader() {
-            let leader = cx.role.leader.map_or("none".to_owned(), |id| id.to_string());
-            let text = format!("only the leader can transfer the leadership (leader: {leader})");
-            cx.fail(request_id, ErrorKind::Unavailable, text);
-        } else if !self.voters.contains(&to) {
+            refuse_transfer(cx, request_id);
+        } else if !self.machine.conf().voters.contains(&to) {
             let text = format!("member {to} cannot become leader: it is not a voter");
             cx.respond(request_id, Response::Failed(Error::invalid(text)));
         } else if to == cx.identity.node {
@@ -95,13 +101,6 @@ impl LeadershipHandler<'_> {
         }
     }
 
-    /// Transfers the leadership to the best other member, if there is one.
-    pub fn hand_over(&mut self) {
-        if let Some(to) = successor(self.cx, self.consensus, self.voters) {
-            drop(self.consensus.transfer_leadership(to));
-        }
-    }
-
     /// Ends the transfer if its target leads now, or if this member has won another election.
     pub fn on_role_changed(&mut self, previous_term: Term) {
         let Some(leader) = self.cx.role.leader else { return };
@@ -115,6 +114,11 @@ impl LeadershipHandler<'_> {
         }
     }
 
+    /// Fails the transfer, because this replica ends.
+    pub fn cancel(&mut self) {
+        self.transfer.take().into_iter().for_each(|it| refuse_transfer(self.cx, it.request_id));
+    }
+
     /// Fails the transfer if its deadline has passed.
     pub fn expire(&mut self) {
         if let Some(transfer) = self.transfer.take_if(|it| self.cx.has_passed(it.deadline)) {
@@ -124,13 +128,27 @@ impl LeadershipHandler<'_> {
     }
 }
 
+/// Fails the request for a transfer on a node that does not lead.
+pub fn refuse_transfer(cx: &mut Context, request_id: RequestId) {
+    let leader = cx.role.leader.map_or("none".to_owned(), |id| id.to_string());
+    let text = format!("only the leader can transfer the leadership (leader: {leader})");
+    cx.fail(request_id, ErrorKind::Unavailable, text);
+}
+
+/// Transfers the leadership to the best other member, if this member leads and there is one.
+pub fn resign(cx: &Context, machine: &StateMachine, consensus: &mut Consensus) {
+    if let Some(to) = successor(cx, machine, consensus) {
+        drop(consensus.transfer_leadership(to));
+    }
+}
+
 /// Returns the most up-to-date active voter, if possible one whose disk is not full.
 ///
 /// `None` if this member does not lead.
-pub fn successor(cx: &Context, consensus: &Consensus, voters: &[NodeId]) -> Option<NodeId> {
+pub fn successor(cx: &Context, machine: &StateMachine, consensus: &Consensus) -> Option<NodeId> {
     let peers = consensus.status().peers.into_iter();
     peers
-        .filter(|peer| peer.is_active && voters.contains(&peer.id))
+        .filter(|peer| peer.is_active && machine.conf().voters.contains(&peer.id))
         .max_by_key(|peer| (peer_room(cx, peer.id), peer.matched))
         .map(|peer| peer.id)
 }

@@ -13,9 +13,11 @@
 use std::time::Duration;
 
 use super::consensus::Consensus;
-use super::context::{Context, ReplicaSettings};
+use super::context::Context;
 use super::disk::{DiskRoom, peer_room};
+use super::settings::ReplicaSettings;
 use super::snapshots::Snapshots;
+use super::{NodeState, Replica};
 use crate::ids::{Index, NodeId};
 use crate::state_machine::StateMachine;
 use crate::time::Instant;
@@ -68,14 +70,20 @@ impl LogCache {
 
 /// Discards entries from the log in memory.
 pub struct LogCacheHandler<'a> {
-    pub cx: &'a Context,
-    pub log_cache: &'a mut LogCache,
-    pub consensus: &'a mut Consensus,
-    pub machine: &'a StateMachine,
-    pub snapshots: &'a Snapshots,
+    cx: &'a Context,
+    machine: &'a StateMachine,
+    log_cache: &'a mut LogCache,
+    consensus: &'a mut Consensus,
+    snapshots: &'a Snapshots,
 }
 
-impl LogCacheHandler<'_> {
+impl<'a> LogCacheHandler<'a> {
+    pub fn new(node: &'a NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, .. } = node;
+        let Replica { log_cache, consensus, snapshots, .. } = replica;
+        Self { cx, machine, log_cache, consensus, snapshots }
+    }
+
     /// Discards some of the entries that all members have. Runs in every iteration.
     pub fn discard_replicated(&mut self) {
         let reported = self.acknowledged_by_others().map(|(_, index)| index).min();

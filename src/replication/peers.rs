@@ -101,6 +101,8 @@ pub struct Peers {
     pub view: ClusterView,
     /// A member, and the new address at which this leader is trying to reach it.
     pub trial: Option<(NodeId, String)>,
+    /// The number of such trials. See [`Hello::round`](super::members::Hello::round).
+    pub trial_count: u64,
     /// The id of this member and the list of the others, as the transport knows them.
     published: Option<(NodeId, Vec<Peer>)>,
     /// The number of messages that were cut into pieces.
@@ -109,14 +111,21 @@ pub struct Peers {
 
 impl Peers {
     pub fn new(address: EnvelopeAddress, view: ClusterView) -> Self {
-        Self { address, by_id: VecMap::new(), view, trial: None, published: None, cut_count: 0 }
+        Self {
+            address,
+            by_id: VecMap::new(),
+            view,
+            trial: None,
+            trial_count: 0,
+            published: None,
+            cut_count: 0,
+        }
     }
 
-    /// Forgets all nodes, because this one is a new member. [`update`](Self::update) must follow.
-    pub fn restart(&mut self, address: EnvelopeAddress, view: ClusterView) {
+    /// Returns the peers of a member that begins while the transport is already running.
+    pub fn of_new_member(address: EnvelopeAddress, view: ClusterView) -> Self {
         // No member has the id 0, so the transport receives the next list in any case.
-        let published = Some((NodeId::default(), Vec::new()));
-        *self = Self { published, ..Self::new(address, view) };
+        Self { published: Some((NodeId::default(), Vec::new())), ..Self::new(address, view) }
     }
 
     /// Adopts the members of the state machine, and those of a newer view.
@@ -154,6 +163,11 @@ impl Peers {
                 self.view.secrets = known.secrets;
             }
         }
+    }
+
+    /// Returns whether the view from a stranger is a later view of this cluster.
+    pub fn is_genuine_offer(&self, offered: &ClusterView) -> bool {
+        self.view.secrets.last().is_some_and(|secret| offered.secrets.contains(secret))
     }
 
     /// Returns the view for a hello to `to`, without the secrets if that node has left.

@@ -18,14 +18,17 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::Replica;
 use super::context::Context;
 use super::envelope::{EnvelopeBody, MAX_FETCHED_RECORDS};
 use super::io::Output;
+use super::snapshots::Snapshots;
+use super::value_reads::{AwaitedRepair, ValueReads};
+use super::{NodeState, Replica};
 use crate::codec::byte_strings;
 use crate::error::Error;
 use crate::ids::{BootId, NodeId};
 use crate::mvcc::{Mvcc, Position, Record};
+use crate::state_machine::StateMachine;
 use crate::time::Instant;
 
 /// After it has restored this many bytes, a repair pauses until a snapshot has saved them.
@@ -61,7 +64,6 @@ pub struct Repair {
     /// The number of the next step of the scrub, and when it is due. `None` while a step runs.
     scrub_step: u64,
     scrubbed_at: Option<Instant>,
-    pub counts: RepairCounts,
 }
 
 /// The end of each range of damaged positions, by its start.
@@ -79,8 +81,8 @@ impl DamagedRanges {
     }
 }
 
-/// What a member has found and done since it was opened.
-#[derive(Clone, Copy, Debug, Default)]
+/// What a node has found and done since it was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCounts {
     pub damages: u64,
     pub restored_values: u64,
@@ -118,26 +120,21 @@ impl Repair {
             // A member that restarts often must not check only its first files.
             scrub_step: boot.get() % (1 << 31),
             scrubbed_at: Some(now),
-            counts: RepairCounts::default(),
         }
     }
 
     /// Returns how many repairs will have ended when all damage reported so far is handled.
-    pub fn awaited(&self) -> u64 {
+    fn awaited(&self) -> u64 {
         self.ended + u64::from(self.is_running) + u64::from(!self.reported.is_empty())
     }
 
-    pub fn ended(&self) -> u64 {
-        self.ended
-    }
-
     /// Returns whether waiting cannot help a read that has failed again with this error.
-    pub fn is_hopeless(&self, error: &Error) -> bool {
+    fn is_hopeless(&self, error: &Error) -> bool {
         !self.had_silent_peer && !self.has_silent_peer && !error.is_exhausted()
     }
 
     /// Starts the next step of the scrub if it is due. Runs once per tick.
-    pub fn scrub_if_due(&mut self, cx: &mut Context, mvcc: &Mvcc) {
+    fn scrub_if_due(&mut self, cx: &mut Context, mvcc: &Mvcc) {
         let Some(files) = mvcc.files() else { return };
         let steps = u32::try_from(files.scrub_steps()).unwrap_or(u32::MAX).max(1);
         let is_due = |at: &mut Instant| cx.now.since(*at) >= cx.settings.scrub_interval / steps;
@@ -184,12 +181,12 @@ impl Repair {
         self.ask(cx, mvcc);
     }
 
-    fn report_end(&mut self, cx: &Context) {
+    fn report_end(&mut self, cx: &mut Context) {
         let (restored, lost) = (std::mem::take(&mut self.restored), std::mem::take(&mut self.lost));
         if restored + lost > 0 {
             self.had_silent_peer = std::mem::take(&mut self.has_silent_peer);
         }
-        self.counts.restored_values += restored;
+        cx.counters.repairs.restored_values += restored;
         if restored > 0 {
             cx.report(move |cluster, member| {
                 tracing::info!(%cluster, member, restored, "restored values from other members");
@@ -205,21 +202,54 @@ impl Repair {
     }
 }
 
-impl Replica {
+/// Scrubs the history files, and restores their damaged values.
+pub struct RepairHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a mut StateMachine,
+    values: &'a mut ValueReads,
+    repair: &'a mut Repair,
+    snapshots: &'a mut Snapshots,
+}
+
+impl<'a> RepairHandler<'a> {
+    pub fn new(node: &'a mut NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, values, .. } = node;
+        let Replica { repair, snapshots, .. } = replica;
+        Self { cx, machine, values, repair, snapshots }
+    }
+
+    /// Continues the repair and the scrub. Runs once per tick.
+    pub fn tick(&mut self) {
+        self.collect_damage();
+        self.advance_repair();
+        self.values.resume(self.repair.ended);
+        if self.snapshots.has_own_files(self.cx, self.machine) {
+            self.repair.scrub_if_due(self.cx, self.machine.mvcc());
+        }
+    }
+
+    /// Starts the repair of the damage that a read has found.
+    pub fn on_read_failed(&mut self, error: &Error) -> AwaitedRepair {
+        // This is the outcome of the last repair, before the failure starts the next one.
+        let is_hopeless = self.repair.is_hopeless(error);
+        self.collect_damage();
+        AwaitedRepair { count: self.repair.awaited(), is_hopeless }
+    }
+
     /// Takes over the damage that other threads have found.
-    pub(super) fn collect_damage(&mut self) {
+    fn collect_damage(&mut self) {
         let Some(damage) = self.machine.mvcc().files().map(|files| files.take_damage()) else {
             return;
         };
         // The files of a former member are set aside.
-        if self.snapshots.saved.is_none() || !self.has_own_state() {
+        if !self.snapshots.has_own_files(self.cx, self.machine) {
             return;
         }
         let repair = &mut self.repair;
         damage.ranges.into_iter().for_each(|range| repair.reported.add(range));
         if let Some(reason) = damage.new {
             repair.has_new_damage = true;
-            repair.counts.damages += 1;
+            self.cx.counters.repairs.damages += 1;
             self.cx.report(move |cluster, member| {
                 tracing::warn!(%cluster, member, reason, "a file is damaged: repairing");
             });
@@ -228,7 +258,7 @@ impl Replica {
     }
 
     /// Continues the repair. Runs once per tick, and after each response.
-    pub(super) fn advance_repair(&mut self) {
+    fn advance_repair(&mut self) {
         /// The number of ranges to examine in one call, if they need no fetch.
         const MAX_RANGES: usize = 16;
         let Self { cx, repair, machine, snapshots, .. } = self;
@@ -263,7 +293,7 @@ impl Replica {
     }
 
     /// Handles records that another member has sent for a repair.
-    pub(super) fn on_repair_records(&mut self, from: NodeId, request: u64, records: &Bytes) {
+    pub fn on_records(&mut self, from: NodeId, request: u64, records: &Bytes) {
         let Self { cx, repair, machine, .. } = self;
         let is_current = |fetch: &&mut RepairFetch| fetch.peers.last() == Some(&from);
         let fetch = repair.fetch.as_mut().filter(is_current);

@@ -30,6 +30,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::NodeState;
 use super::context::Context;
 use crate::agent::{PendingWrites, WriteOwner};
 use crate::application_code::log_event;
@@ -313,13 +314,18 @@ impl Retention {
 
 /// Frees compacted versions, except those that readers and watchers still need, and evicts values.
 pub struct GarbageCollector<'a> {
-    pub(super) cx: &'a Context,
-    pub(super) retention: &'a mut Retention,
-    pub(super) machine: &'a mut StateMachine,
-    pub(super) watch_hub: &'a WatchHub,
+    cx: &'a Context,
+    retention: &'a mut Retention,
+    machine: &'a mut StateMachine,
+    watch_hub: &'a WatchHub,
 }
 
-impl GarbageCollector<'_> {
+impl<'a> GarbageCollector<'a> {
+    pub fn new(node: &'a mut NodeState) -> Self {
+        let NodeState { cx, retention, machine, watch_hub, .. } = node;
+        Self { cx, retention, machine, watch_hub }
+    }
+
     /// Runs one GC step, which inspects about `work` records. Returns whether more are left.
     ///
     /// The event loop calls this between two rounds of `handle` and `poll`, when it has time.

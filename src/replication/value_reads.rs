@@ -13,15 +13,17 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 
-use super::Replica;
+use super::NodeState;
+use super::client_responses::ClientResponses;
 use super::context::Context;
 use super::io::{Output, RequestId, Response, ValueRead};
-use crate::agent::AgentContext;
-use crate::agent::WriteOwner;
+use crate::agent::{AgentContext, PendingWrites, WriteOwner};
+use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::{KeyValue, KeyValues, MissingValues};
+use crate::mvcc::{KeyValues, MissingValues};
 use crate::state_machine::{
-    COMMAND_HEADER_BYTES, ClientWrite, Command, StubSearch, decode_request,
+    COMMAND_HEADER_BYTES, ClientWrite, Command, CommandResponse, StateMachine, StubSearch,
+    decode_request,
 };
 use crate::time::Instant;
 
@@ -41,7 +43,7 @@ pub struct ValueReads {
     running: usize,
     last_id: u64,
     /// The read for which the next entry waits, and since when it waits.
-    pub(super) entry: Option<(u64, Instant)>,
+    pub entry: Option<(u64, Instant)>,
 }
 
 #[derive(Debug)]
@@ -111,6 +113,14 @@ impl ValueReads {
         }
     }
 
+    /// Drops the reads of a replica that ends. The other reads no longer wait for its repairs.
+    pub fn on_replica_ended(&mut self) {
+        self.cancel_entry();
+        self.waiters.retain(|_, it| !matches!(it.waiter, ValueWaiter::KeptResponse(_)));
+        self.queued.retain(|read| self.waiters.contains_key(&read.id));
+        self.resume(u64::MAX);
+    }
+
     /// Repeats the reads whose damage the first `ended` repairs have handled.
     pub fn resume(&mut self, ended: u64) {
         let count = self.parked.partition_point(|(awaited, _)| *awaited <= ended);
@@ -163,15 +173,46 @@ impl ValueWaiter {
     }
 }
 
-impl Replica {
+/// The repair for which a failed read can wait.
+#[derive(Clone, Copy, Debug)]
+pub struct AwaitedRepair {
+    /// The number of repairs that will then have ended.
+    pub count: u64,
+    /// Whether waiting cannot help a read that has failed before.
+    pub is_hopeless: bool,
+}
+
+/// The result of a read that the replica has started for itself.
+pub enum ValueOutcome {
+    /// The next entry cannot be applied.
+    Lost(Error),
+    /// The complete response to the write of a client.
+    KeptResponse(ClientWrite, CommandResponse),
+}
+
+/// Starts reads of values, and continues their waiters.
+pub struct ValueHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a mut StateMachine,
+    writes: &'a mut PendingWrites,
+    values: &'a mut ValueReads,
+}
+
+impl<'a> ValueHandler<'a> {
+    pub fn new(node: &'a mut NodeState) -> Self {
+        let NodeState { cx, machine, writes, values, .. } = node;
+        Self { cx, machine, writes, values }
+    }
+
     /// Starts the read of a caller.
-    pub(super) fn read_values(&mut self, id: RequestId, missing: MissingValues, deadline: Instant) {
-        let read = ValueRead::new(missing.files, self.reader(), Response::Values(missing.stubs));
-        self.values.add(&mut self.cx, ValueWaiter::Read(id), Some(deadline), read);
+    pub fn read_values(&mut self, id: RequestId, missing: MissingValues, deadline: Instant) {
+        let read =
+            ValueRead::new(missing.files, self.machine.reader(), Response::Values(missing.stubs));
+        self.values.add(self.cx, ValueWaiter::Read(id), Some(deadline), read);
     }
 
     /// Responds to the write of a caller, after the values in the response have been read.
-    pub(super) fn respond_with_values(
+    pub fn respond_with_values(
         &mut self,
         request_id: RequestId,
         mut response: Response,
@@ -184,24 +225,26 @@ impl Replica {
     }
 
     /// Reads the values of a response that is kept for a client, unless too many reads wait.
-    pub(super) fn complete_kept_response(&mut self, write: ClientWrite) {
+    pub fn complete_kept_response(&mut self, write: ClientWrite, kept: &ClientResponses) {
         const MAX_QUEUED: usize = 4096;
         if self.values.queued.len() < MAX_QUEUED
-            && let Some(response) = self.client_responses.get(&write)
+            && let Some(response) = kept.get(&write)
         {
-            let deadline = self.cx.now.after(self.cx.settings.stall_timeout());
-            self.add_read(
-                ValueWaiter::KeptResponse(write),
-                Some(deadline),
-                Response::Applied(response),
-            );
+            let deadline = Some(self.cx.now.after(self.cx.settings.stall_timeout()));
+            self.add_read(ValueWaiter::KeptResponse(write), deadline, Response::Applied(response));
         }
     }
 
-    /// Lets the next entry wait for these values.
-    pub(super) fn read_for_entry(&mut self, stubs: Vec<KeyValue>) {
-        let id = self.add_read(ValueWaiter::Entry, None, Response::Values(stubs));
-        self.values.entry = Some((id, self.cx.now));
+    /// Returns whether the next entry has the values that it needs. If not, they are being read.
+    pub fn prepare_entry(&mut self, next: &Entry) -> bool {
+        if self.values.entry.is_none() {
+            let stubs = self.machine.missing_values(next);
+            if !stubs.is_empty() {
+                let id = self.add_read(ValueWaiter::Entry, None, Response::Values(stubs));
+                self.values.entry = Some((id, self.cx.now));
+            }
+        }
+        self.values.entry.is_none()
     }
 
     fn add_read(
@@ -211,17 +254,12 @@ impl Replica {
         response: Response,
     ) -> u64 {
         let files = self.machine.mvcc().files().expect("a store with stubs has files");
-        let read = ValueRead::new(files, self.reader(), response);
-        self.values.add(&mut self.cx, waiter, deadline, read)
+        let read = ValueRead::new(files, self.machine.reader(), response);
+        self.values.add(self.cx, waiter, deadline, read)
     }
 
     /// Accepts the write of a caller, after it has read the values that the write can need.
-    pub(super) fn accept_write(
-        &mut self,
-        request_id: RequestId,
-        payload: BytesMut,
-        deadline: Instant,
-    ) {
+    pub fn accept_write(&mut self, request_id: RequestId, payload: BytesMut, deadline: Instant) {
         let body = || Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]);
         let may_need =
             self.machine.mvcc().may_have_stubs() && Command::encoded_may_need_values(&payload);
@@ -244,25 +282,28 @@ impl Replica {
             let waiter = ValueWaiter::UnloggedWrite { request_id, payload, search };
             self.add_read(waiter, Some(deadline), Response::Values(stubs));
         } else if let Err(error) =
-            self.writes.push(&mut self.cx, WriteOwner::Caller(request_id), payload, deadline)
+            self.writes.push(self.cx, WriteOwner::Caller(request_id), payload, deadline)
         {
             self.cx.respond(request_id, Response::Failed(error));
         }
     }
 
-    /// Handles a read that has ended.
-    pub(super) fn on_values_read(&mut self, read: Box<ValueRead>, result: Result<()>) {
+    /// Handles a read that has ended. A node that is no member has no `repair`.
+    pub fn on_read(
+        &mut self,
+        read: Box<ValueRead>,
+        result: Result<()>,
+        repair: Option<AwaitedRepair>,
+    ) -> Option<ValueOutcome> {
         self.values.running -= 1;
-        // This is the outcome of the last repair, before the failure starts the next one.
-        let is_hopeless = result.as_ref().is_err_and(|error| self.repair.is_hopeless(error));
-        if result.is_err() {
-            self.collect_damage();
-        }
-        let Some(pending) = self.values.waiters.get_mut(&read.id) else { return };
-        if result.as_ref().is_err_and(|error| !error.is_too_large()) {
-            let may_wait = matches!(pending.waiter, ValueWaiter::Entry) && !is_hopeless;
+        let pending = self.values.waiters.get_mut(&read.id)?;
+        if let Some(repair) = repair
+            && result.as_ref().is_err_and(|error| !error.is_too_large())
+        {
+            let may_wait = matches!(pending.waiter, ValueWaiter::Entry) && !repair.is_hopeless;
             if !std::mem::replace(&mut pending.has_failed, true) || may_wait {
-                return self.values.parked.push_back((self.repair.awaited(), read));
+                self.values.parked.push_back((repair.count, read));
+                return None;
             }
         }
         let pending = self.values.waiters.remove(&read.id).expect("the waiter was just found");
@@ -272,12 +313,10 @@ impl Replica {
                 self.values.entry = None;
                 self.machine.provide_values(whole);
             }
-            // The entry waits on, until the node continues as a new member.
             (ValueWaiter::Entry, result, _) => {
-                let error = result.expect_err("an entry reads only values");
-                self.on_damaged(format!("a committed entry cannot be applied: {error}"));
+                return Some(ValueOutcome::Lost(result.expect_err("an entry reads only values")));
             }
-            (waiter, Err(error), _) => waiter.fail(&mut self.cx, error),
+            (waiter, Err(error), _) => waiter.fail(self.cx, error),
             (
                 ValueWaiter::Read(request_id) | ValueWaiter::AppliedWrite(request_id),
                 _,
@@ -286,7 +325,7 @@ impl Replica {
                 self.cx.respond(request_id, response);
             }
             (ValueWaiter::KeptResponse(write), _, Response::Applied(response)) => {
-                self.client_responses.replace(&write, response);
+                return Some(ValueOutcome::KeptResponse(write, response));
             }
             (ValueWaiter::KeptResponse(_), ..) => {
                 unreachable!("a read keeps the kind of its response")
@@ -295,5 +334,6 @@ impl Replica {
                 self.check_write(request_id, payload, search, deadline.expect("a write has one"));
             }
         }
+        None
     }
 }

@@ -3,17 +3,17 @@
 
 use bytes::Bytes;
 
-use super::Replica;
-use super::consensus::RoleInfo;
-use super::context::{Context, NodeIdentity};
+use super::consensus::Consensus;
+use super::context::Context;
+use super::disk::DiskState;
 use super::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
 use super::io::Response;
-use crate::agent::{PendingWrite, WriteOwner};
+use super::lease_clock::LeaseTicker;
+use super::{NodeState, Replica};
+use crate::agent::{AgentContext, PendingWrite, PendingWrites, WriteOwner};
 use crate::config::MAX_REQUEST_BYTES;
-use crate::error::Error;
 use crate::ids::{Index, Term};
-use crate::state_machine::{Command, Origin, decode_command, encoded_format, set_header};
-use crate::time::Instant;
+use crate::state_machine::{Command, StateMachine, decode_command, encoded_format};
 
 /// The size of the largest entry that any member may propose, in bytes.
 ///
@@ -24,6 +24,15 @@ const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES + 512;
 /// The maximum size of this node's own writes in one proposal, in bytes.
 const MAX_PROPOSAL_BYTES: usize = 4 << 20;
 
+/// What this leader has yet to propose, apart from its own writes.
+#[derive(Debug, Default)]
+pub struct Proposals {
+    pub forwarded: ForwardedWrites,
+    /// The last step of a large command that this leader has proposed: the term, and the index of
+    /// the entry before the step. It prevents proposing a step twice.
+    continued: Option<(Term, Index)>,
+}
+
 /// The writes that other members forwarded to this leader, for the next proposal.
 #[derive(Debug, Default)]
 pub struct ForwardedWrites {
@@ -32,17 +41,38 @@ pub struct ForwardedWrites {
     starts_lease_ttl: bool,
 }
 
-/// The last step of a large command that this leader has proposed: the term, and the index of the
-/// entry before the step. It prevents proposing a step twice.
-pub type ContinuedStep = Option<(Term, Index)>;
+/// Forwards or proposes writes.
+pub struct WriteHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    disk: &'a DiskState,
+    writes: &'a mut PendingWrites,
+    consensus: &'a mut Consensus,
+    proposals: &'a mut Proposals,
+    lease_clock: &'a mut LeaseTicker,
+}
 
-impl Replica {
+impl<'a> WriteHandler<'a> {
+    pub fn new(node: &'a mut NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, disk, writes, .. } = node;
+        let Replica { consensus, proposals, lease_clock, .. } = replica;
+        Self { cx, machine, disk, writes, consensus, proposals, lease_clock }
+    }
+
+    /// Starts the lease clock of a new leader once it has applied an entry of its own term.
+    pub fn start_lease_clock(&mut self) {
+        let Self { cx, machine, .. } = self;
+        if cx.is_leader() && cx.is_open && machine.applied().1 == cx.role.term {
+            self.lease_clock.start(cx.role.term, machine.leases());
+        }
+    }
+
     /// Checks the writes that another member forwarded. The next proposal contains the valid ones.
     pub fn accept_forwarded(&mut self, envelope: &Envelope, writes: Vec<Bytes>) {
         if !self.cx.is_leader() {
             return;
         }
-        let room = self.disk.majority_room(&self.cx);
+        let room = self.disk.majority_room(self.cx);
         for payload in writes {
             let valid = decode_command(payload.clone()).ok().filter(|(origin, command)| {
                 payload.len() <= MAX_ENTRY_BYTES
@@ -55,82 +85,51 @@ impl Replica {
                 Some(_) if encoded_format(&payload) > Some(self.cx.format) => {}
                 // Ignore the write. This leader also reports the full disks to all members, and the
                 // member that forwarded the write then fails it.
-                Some((_, command)) if !room.allows(&command, &self.machine) => {}
+                Some((_, command)) if !room.allows(&command, self.machine) => {}
                 Some((_, command)) => {
-                    self.forwarded.starts_lease_ttl |= command.starts_lease_ttl();
-                    self.forwarded.payloads.push(payload);
+                    self.proposals.forwarded.starts_lease_ttl |= command.starts_lease_ttl();
+                    self.proposals.forwarded.payloads.push(payload);
                 }
-                None => self.dropped.malformed += 1,
+                None => self.cx.counters.dropped.malformed += 1,
             }
-        }
-    }
-
-    /// Passes the response to a write of this node to its owner.
-    pub(super) fn complete_write(&mut self, owner: WriteOwner, response: Response) {
-        self.complete_write_with_deadline(owner, response, self.cx.now);
-    }
-
-    /// Like [`complete_write`](Self::complete_write), but can wait for values until `deadline`.
-    pub(super) fn complete_write_with_deadline(
-        &mut self,
-        owner: WriteOwner,
-        response: Response,
-        deadline: Instant,
-    ) {
-        let response = match response {
-            // The other members may have another result.
-            Response::Applied(_) if self.checks.is_diverged => {
-                Response::Failed(Error::diverged().with_unknown_outcome())
-            }
-            response => response,
-        };
-        self.writes.failed +=
-            u64::from(owner.is_caller() && matches!(response, Response::Failed(_)));
-        match owner {
-            WriteOwner::Internal => {}
-            WriteOwner::Announcement => self.on_announced(&response),
-            WriteOwner::MemberChange => self.changes.is_requesting = false,
-            WriteOwner::Caller(request_id) => {
-                self.respond_with_values(request_id, response, deadline);
-            }
-            WriteOwner::Lease(write) => self.leases.complete_write(&mut self.cx, write, response),
         }
     }
 
     /// Proposes the next step of a command that takes several log entries, if this member leads.
     pub fn continue_command(&mut self) {
         let step = self.machine.unfinished_since().map(|index| (self.cx.role.term, index));
-        if step.is_none() || step == self.continued || !self.cx.is_leader() {
+        if step.is_none() || step == self.proposals.continued || !self.cx.is_leader() {
             return;
         }
         let payload = self.cx.encode_once(&Command::Continue);
         // If the log rejects the entry, the next tick tries again.
         if self.consensus.propose(vec![payload]).is_ok() {
-            self.continued = step;
+            self.proposals.continued = step;
         }
     }
 
-    /// Sends the unsent writes to the leader, or proposes them if this member leads.
-    pub fn send_writes(&mut self) {
-        let RoleInfo { term, leader, .. } = self.cx.role;
-        let Some(leader) = leader else { return };
+    /// Removes and returns the unsent writes for which the disks have no room.
+    pub fn take_refused(&mut self) -> Vec<(WriteOwner, Response)> {
+        let Some(route) = self.cx.route() else { return Vec::new() };
         if self.machine.unfinished_since().is_none() {
             self.writes.resume_postponed(self.machine.members().pending().is_some());
         }
-        if let Some((room, reason)) = self.disk.refusal(&self.cx) {
-            let fits = |payload: &Bytes| {
-                decode_command(payload.clone())
-                    .is_ok_and(|(_, command)| room.allows(&command, &self.machine))
-            };
-            for (owner, response) in self.writes.refuse_unsent(term.get(), reason, fits) {
-                self.complete_write(owner, response);
-            }
-        }
+        let Some((room, reason)) = self.disk.refusal(self.cx) else { return Vec::new() };
+        let fits = |payload: &Bytes| {
+            decode_command(payload.clone())
+                .is_ok_and(|(_, command)| room.allows(&command, self.machine))
+        };
+        self.writes.refuse_unsent(route, reason, fits)
+    }
+
+    /// Sends the unsent writes to the leader, or proposes them if this member leads.
+    pub fn send(&mut self) {
+        let Some(leader) = self.cx.role.leader else { return };
         if self.cx.is_leader() {
             while self.propose_batch() {}
             return;
         }
-        self.forwarded = ForwardedWrites::default();
+        self.proposals.forwarded = ForwardedWrites::default();
         // Each write has a length prefix of 4 bytes and a header of 44 bytes. The length prefixes
         // therefore take at most one twelfth of the space. The number of writes takes 4 bytes. A
         // larger write is forwarded alone, in pieces.
@@ -149,14 +148,14 @@ impl Replica {
     fn next_batch(&mut self, max_bytes: usize) -> Vec<Bytes> {
         let is_open = self.cx.is_open;
         let may_send = |_, write: &PendingWrite| is_open || !waits_until_open(write);
-        self.writes.next_batch(&mut self.cx, max_bytes, may_send)
+        self.writes.next_batch(self.cx, max_bytes, may_send)
     }
 
     /// Proposes the next batch of own and forwarded writes. Returns false if there are no more.
     fn propose_batch(&mut self) -> bool {
         let own = self.next_batch(MAX_PROPOSAL_BYTES);
         let ForwardedWrites { payloads: mut batch, starts_lease_ttl } =
-            std::mem::take(&mut self.forwarded);
+            std::mem::take(&mut self.proposals.forwarded);
         let starts_lease_ttl = starts_lease_ttl
             || own.iter().any(|payload| Command::encoded_starts_lease_ttl(payload));
         batch.extend(own);
@@ -187,29 +186,13 @@ fn waits_until_open(write: &PendingWrite) -> bool {
         && !Command::encoded_changes_members(&write.payload)
 }
 
-impl NodeIdentity {
-    pub(super) fn origin(&self, sequence: u64, watermark: u64) -> Origin {
-        let Self { node, incarnation, boot } = *self;
-        Origin { node, incarnation, boot, sequence, watermark }
-    }
-}
-
-impl Context {
-    /// Encodes a command that this leader proposes only once, and never retries.
-    pub(super) fn encode_once(&self, command: &Command) -> Bytes {
-        let mut payload = command.encode();
-        set_header(&mut payload, self.format, &self.identity.origin(0, 0));
-        payload.freeze()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::{PendingWrites, RequestId};
+    use crate::agent::RequestId;
     use crate::ids::{BootId, Incarnation, NodeId, Revision};
     use crate::replication::context::tests::context;
-    use crate::state_machine::MemberChange;
+    use crate::state_machine::{MemberChange, Origin};
     use crate::time::Instant;
 
     /// BST-22

@@ -31,6 +31,10 @@ const MODULES: &[(&str, &[&str])] = &[
             "agent",
         ],
     ),
+    (
+        "lifecycle",
+        &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "agent", "replication"],
+    ),
     // history files contain records
     ("storage", &["base", "mvcc"]),
     // the public API uses only the interface to a backend, so it works on nodes and clients
@@ -51,6 +55,7 @@ const MODULES: &[(&str, &[&str])] = &[
             "backend",
             "agent",
             "replication",
+            "lifecycle",
             "storage",
         ],
     ),
@@ -66,6 +71,7 @@ const MODULES: &[(&str, &[&str])] = &[
             "backend",
             "agent",
             "replication",
+            "lifecycle",
             "storage",
             "api",
             "remote",
@@ -220,6 +226,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
 const CORE: &[&str] = &[
     "src/agent/",
     "src/autopilot/",
+    "src/lifecycle/",
     "src/managed_lease/",
     "src/mvcc/",
     "src/replication/",

@@ -128,6 +128,7 @@ fn check_module_docs(tree: &SourceTree) -> Vec<String> {
 const INTERNAL: &[&str] = &[
     "src/agent/",
     "src/autopilot/",
+    "src/lifecycle/",
     "src/application_code.rs",
     "src/backend/",
     "src/codec.rs",

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::local_clock::system_time;
 use quorate::internals::{
     Backend, BackendInfo, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, LocalData,
-    Mailbox, MvccReader, Replica, Scheduler, Submission, SubmitMode, WatchHub, WatchSource,
+    Mailbox, MvccReader, NodeCore, Scheduler, Submission, SubmitMode, WatchHub, WatchSource,
 };
 use quorate::{ClusterId, Error, Format, Index, NodeId, Result, Term};
 
@@ -55,7 +55,7 @@ pub(super) struct SimBackend {
     ended: OnceLock<Option<Arc<Error>>>,
     /// Whether this node is the leader and the only voter.
     leads_alone: AtomicBool,
-    /// `Replica::current_as_of` in nanoseconds of the member's own clock; 0 if unknown.
+    /// `NodeCore::current_as_of` in nanoseconds of the member's own clock; 0 if unknown.
     current_as_of: AtomicU64,
     term: AtomicU64,
     format: AtomicU8,
@@ -91,7 +91,7 @@ impl SimBackend {
         position: usize,
         limits: Limits,
         mailbox: Mailbox,
-        replica: &Replica,
+        core: &NodeCore,
         wakeups: &Arc<Wakeups>,
     ) -> Self {
         Self {
@@ -99,9 +99,9 @@ impl SimBackend {
             position,
             limits,
             mailbox,
-            reader: replica.reader(),
-            watches: Arc::clone(replica.watch_hub()),
-            lease_releases: replica.lease_releases(),
+            reader: core.reader(),
+            watches: Arc::clone(core.watch_hub()),
+            lease_releases: core.lease_releases(),
             ended: OnceLock::new(),
             leads_alone: AtomicBool::new(false),
             current_as_of: AtomicU64::new(0),
@@ -127,14 +127,14 @@ impl SimBackend {
         runtime.try_local_now(self.position).unwrap_or_else(last_iteration)
     }
 
-    pub(super) fn publish(&self, replica: &Replica) {
-        self.leads_alone.store(replica.leads_alone(), Ordering::Relaxed);
-        self.current_as_of.store(replica.current_as_of().nanos(), Ordering::Relaxed);
-        self.cluster.store(replica.address().cluster.get(), Ordering::Relaxed);
-        self.member.store(replica.address().node.get(), Ordering::Relaxed);
-        self.term.store(replica.term().get(), Ordering::Relaxed);
-        self.format.store(replica.format().get(), Ordering::Relaxed);
-        let (members, mut names) = (replica.machine().members(), self.names.lock());
+    pub(super) fn publish(&self, core: &NodeCore) {
+        self.leads_alone.store(core.leads_alone(), Ordering::Relaxed);
+        self.current_as_of.store(core.current_as_of().nanos(), Ordering::Relaxed);
+        self.cluster.store(core.address().cluster.get(), Ordering::Relaxed);
+        self.member.store(core.address().node.get(), Ordering::Relaxed);
+        self.term.store(core.term().get(), Ordering::Relaxed);
+        self.format.store(core.format().get(), Ordering::Relaxed);
+        let (members, mut names) = (core.machine().members(), self.names.lock());
         if names.0 != members.version() || names.1.is_empty() {
             *names =
                 (members.version(), members.iter().map(|it| (it.id, it.name.clone())).collect());

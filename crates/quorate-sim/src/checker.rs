@@ -3,7 +3,7 @@
 use crate::client::SimClient;
 use crate::node::SimNode;
 use quorate::internals::{
-    ConfState, Driver, Instant, LogWrite, Mailbox, Member, MemberPlan, Replica,
+    ConfState, Driver, Instant, LogWrite, Mailbox, Member, MemberPlan, NodeCore,
 };
 use quorate::members::MemberState;
 use quorate::{Error, FormatRange, NodeId};
@@ -15,27 +15,27 @@ pub(crate) type CheckOutcome = Result<(), String>;
 ///
 /// `node` identifies a machine. The member id and the cluster of a machine can change.
 pub(crate) enum MemberEvent<'a> {
-    /// The member opened. Its replica has the state that was on the disk.
-    Opened { node: NodeId, replica: &'a Replica },
+    /// The member opened. Its core has the state that was on the disk.
+    Opened { node: NodeId, core: &'a NodeCore },
     /// The node begins to replace its files with those of a new member. It may never finish.
     Creating { node: NodeId, plan: &'a MemberPlan },
     /// The node continues as the new member. An `Iterated` event with the same state follows.
-    Created { node: NodeId, replica: &'a Replica },
-    /// These log writes are synced to the disk. The replica has not been notified yet.
+    Created { node: NodeId, core: &'a NodeCore },
+    /// These log writes are synced to the disk. The core has not been notified yet.
     Durable { node: NodeId, batch: &'a [LogWrite] },
-    /// The replica has processed inputs. No other member or caller has received the output yet.
-    Iterated { node: NodeId, replica: &'a Replica },
+    /// The core has processed inputs. No other member or caller has received the output yet.
+    Iterated { node: NodeId, core: &'a NodeCore },
     /// The member stopped: it was killed, lost power, halted or was closed.
     Ended { node: NodeId },
 }
 
 impl<'a> MemberEvent<'a> {
-    /// Returns the machine and its replica, if the event contains a replica.
-    pub(crate) fn replica(&self) -> Option<(NodeId, &'a Replica)> {
+    /// Returns the machine and its core, if the event contains a replica.
+    pub(crate) fn core(&self) -> Option<(NodeId, &'a NodeCore)> {
         match *self {
-            Self::Opened { node, replica }
-            | Self::Created { node, replica }
-            | Self::Iterated { node, replica } => Some((node, replica)),
+            Self::Opened { node, core }
+            | Self::Created { node, core }
+            | Self::Iterated { node, core } => Some((node, core)),
             Self::Creating { .. } | Self::Durable { .. } | Self::Ended { .. } => None,
         }
     }
@@ -113,25 +113,25 @@ pub(crate) trait Checker: Send {
     /// Checks the final state, after all faults have ended and all events were processed.
     ///
     /// `members` contains the members that are up, in order.
-    fn end(&mut self, _members: &[(NodeId, &Replica)]) -> CheckOutcome {
+    fn end(&mut self, _members: &[(NodeId, &NodeCore)]) -> CheckOutcome {
         Ok(())
     }
 }
 
 /// Returns whether a member takes part in the cluster.
-pub(super) fn is_active(replica: &Replica) -> bool {
-    replica.status().state == MemberState::Active
+pub(super) fn is_active(core: &NodeCore) -> bool {
+    core.status().state == MemberState::Active
 }
 
 /// Returns whether a node has the state of a cluster that accepts requests.
-pub(super) fn is_open(replica: &Replica) -> bool {
-    replica.machine().members().is_open()
+pub(super) fn is_open(core: &NodeCore) -> bool {
+    core.machine().members().is_open()
 }
 
 /// Returns whether a node is a permanent learner, or a voter with no replacement in progress.
-pub(super) fn has_final_role(replica: &Replica) -> bool {
-    let own = replica.machine().members().get(replica.address().node);
-    own.is_some_and(Member::has_final_role) && replica.inspector().is_member()
+pub(super) fn has_final_role(core: &NodeCore) -> bool {
+    let own = core.machine().members().get(core.address().node);
+    own.is_some_and(Member::has_final_role) && core.inspector().is_member()
 }
 
 /// Returns whether the members that `counts` selects are a quorum. A joint configuration requires a

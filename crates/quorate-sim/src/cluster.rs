@@ -149,8 +149,8 @@ impl Cluster {
     pub fn leader(&self) -> Option<String> {
         let world = self.shared.world.lock();
         let leads = |node: &SimNode| {
-            let status = node.replica()?.status();
-            let rank = (node.replica().is_some_and(is_open), status.term);
+            let status = node.core()?.status();
+            let rank = (node.core().is_some_and(is_open), status.term);
             (status.role == RaftRole::Leader).then(|| (rank, node.name.clone()))
         };
         world.nodes.iter().filter_map(leads).max().map(|(_, name)| name)

@@ -11,7 +11,7 @@ use crate::local_clock::LocalClock;
 use bytes::Bytes;
 use quorate::client::ClientServer;
 use quorate::internals::{
-    DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, MemberPlan, Output, Replica,
+    DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, MemberPlan, NodeCore, Output,
     Settings, SnapshotWorker, stuck_worker_error,
 };
 use quorate::members::MemberState;
@@ -242,8 +242,8 @@ impl SimNode {
         self.disk.look(path, read).ok().flatten()
     }
 
-    pub(super) fn replica(&self) -> Option<&Replica> {
-        self.running().map(|running| &running.driver.replica)
+    pub(super) fn core(&self) -> Option<&NodeCore> {
+        self.running().map(|running| &running.driver.core)
     }
 }
 

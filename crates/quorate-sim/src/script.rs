@@ -271,8 +271,8 @@ impl ClusterScript {
 
     fn role(&self, member: usize) -> ScriptResult<Option<RaftRole>> {
         let world = self.world()?.lock();
-        let replica = world.nodes.get(member).and_then(SimNode::replica);
-        Ok(replica.map(|replica| replica.status().role))
+        let core = world.nodes.get(member).and_then(SimNode::core);
+        Ok(core.map(|core| core.status().role))
     }
 
     /// Tries to make `member` the leader, and returns whether it was elected.
@@ -284,10 +284,8 @@ impl ClusterScript {
             let is_follower = self.role(other)? == Some(RaftRole::Follower);
             let ticks = {
                 let world = self.world()?.lock();
-                let replica = world.nodes.get(other).and_then(SimNode::replica);
-                replica
-                    .filter(|_| is_follower)
-                    .map_or(0, |replica| replica.inspector().ticks_until_vote())
+                let core = world.nodes.get(other).and_then(SimNode::core);
+                core.filter(|_| is_follower).map_or(0, |core| core.inspector().ticks_until_vote())
             };
             for _ in 0..ticks {
                 self.tick(other)?;
@@ -346,7 +344,7 @@ impl ClusterScript {
         let leader = self.cluster()?.leader().unwrap_or_default();
         let status = {
             let world = self.world()?.lock();
-            world.nodes.iter().find_map(SimNode::replica).ok_or("all members down")?.status()
+            world.nodes.iter().find_map(SimNode::core).ok_or("all members down")?.status()
         };
         let (applied, revision) = (status.applied, status.revision);
         self.print(format!(

@@ -263,11 +263,10 @@ impl World {
     /// Passes the running members to the newest checker, as if they had just opened.
     pub(super) fn replay_opened(&mut self) {
         let Some(checker) = self.checkers.last_mut() else { return };
-        let up = self.nodes.iter().filter_map(|node| Some((node.id, node.replica()?)));
+        let up = self.nodes.iter().filter_map(|node| Some((node.id, node.core()?)));
         let clocks = Clocks { true_time: self.now, nodes: &self.nodes, clients: &self.clients };
-        let mut results = up.map(|(node, replica)| {
-            checker.on_event(&MemberEvent::Opened { node, replica }, clocks)
-        });
+        let mut results =
+            up.map(|(node, core)| checker.on_event(&MemberEvent::Opened { node, core }, clocks));
         let violation = results.find_map(Result::err);
         self.fail_on_violation(0, violation);
     }

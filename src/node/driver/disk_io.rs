@@ -1,6 +1,6 @@
 //! The disk I/O of a node: the log, and all slow work with snapshots.
 //!
-//! [`LogStorage`] writes batches of the replica's log output. [`SnapshotWorker`] writes snapshots
+//! [`LogStorage`] writes batches of the core's log output. [`SnapshotWorker`] writes snapshots
 //! of the state while the node continues to run, reads the chunks that are sent to slow followers,
 //! and stores, verifies and decodes the snapshots that a leader sends. Two threads can use them at
 //! the same time.
@@ -21,7 +21,7 @@ use crate::storage::{
 };
 use crate::sync::Mutex;
 
-/// The maximum number of queued snapshot jobs. The replica normally stays far below it.
+/// The maximum number of queued snapshot jobs. The core normally stays far below it.
 pub const MAX_SNAPSHOT_JOBS: usize = 1024;
 
 /// With less free space than this many margins, the disk keeps no spare files or older snapshots.
@@ -48,7 +48,7 @@ pub struct LogStorage {
     margin_bytes: u64,
     /// The bytes of the log since the free space was measured.
     unmeasured_bytes: u64,
-    /// The free space at the last measurement, and at the last report to the replica.
+    /// The free space at the last measurement, and at the last report to the core.
     free_bytes: u64,
     reported_bytes: u64,
     _lock: Arc<DirLock>,
@@ -143,7 +143,7 @@ impl LogStorage {
         self.unmeasured_bytes = 0;
     }
 
-    /// Returns the report for the replica if the free space has changed since the last call.
+    /// Returns the report for the core if the free space has changed since the last call.
     pub fn take_space_report(&mut self) -> Option<Input> {
         let reported = std::mem::replace(&mut self.reported_bytes, self.free_bytes);
         (reported != self.free_bytes).then_some(Input::FreeBytes(self.free_bytes))
@@ -211,7 +211,7 @@ pub(super) fn snapshot_sections(
     list_sections(files, snapshot.history()).into_iter().map(Ok).chain(snapshot.head_sections())
 }
 
-/// Returns the description of a stored snapshot in the form that the replica uses.
+/// Returns the description of a stored snapshot in the form that the core uses.
 pub(super) fn snapshot_file(info: SnapshotInfo) -> SnapshotFile {
     let SnapshotInfo { format, metadata, file_bytes, hash } = info;
     SnapshotFile { format, metadata, file_bytes, hash }

@@ -11,13 +11,13 @@ use crate::application_code::contain_panics;
 use crate::backend::{Limits, Lookup, Request};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
+use crate::lifecycle::{CoreStatus, NodeCore};
 use crate::managed_lease::{LeaseState, ManagedLease};
 use crate::mvcc::MissingValues;
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::BoundedSize;
 use crate::replication::io::{Input, Output, RequestId, Response};
 use crate::replication::members::{FoundRequest, MemberInput};
-use crate::replication::{Replica, ReplicaStatus};
 use crate::state_machine::{
     Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange,
 };
@@ -32,10 +32,10 @@ const WAKER: &str = "the waker of a call";
 /// The number of envelopes for which the queue keeps its memory. Only their bytes have a limit.
 const KEPT_ENVELOPES: usize = 4_096;
 
-/// The replica and the requests that wait for its responses.
+/// The core and the requests that wait for its responses.
 pub struct Driver {
-    pub replica: Replica,
-    /// The requests that the replica has received. Their payloads are empty.
+    pub core: NodeCore,
+    /// The requests that the core has received. Their payloads are empty.
     pending_requests: Vec<Option<PendingRequest>>,
     /// The indexes of unused slots in `pending_requests`.
     free_slots: Vec<usize>,
@@ -75,10 +75,10 @@ pub struct Responses {
 }
 
 impl Driver {
-    pub fn new(replica: Replica, limits: Limits) -> Self {
+    pub fn new(core: NodeCore, limits: Limits) -> Self {
         Self {
             write_queue: WriteQueue::new(limits),
-            replica,
+            core,
             pending_requests: Vec::new(),
             free_slots: Vec::new(),
             batch: MailboxBatch::default(),
@@ -94,7 +94,7 @@ impl Driver {
 
     /// Runs one iteration of the event loop. An error halts the node.
     ///
-    /// `execute` is called with the outputs of the replica, in order. It must not block.
+    /// `execute` is called with the outputs of the core, in order. It must not block.
     ///
     /// The caller sends the envelopes after it has published the new state for its readers. An
     /// envelope can cause another member to acknowledge a write, and from then on, no caller may
@@ -107,39 +107,39 @@ impl Driver {
     ) -> Result<Responses> {
         mailbox.take_all(&mut self.batch);
         // Read the clock after taking the input: `now` must not be earlier than any input (see
-        // `Replica::handle`).
+        // `NodeCore::handle`).
         let now = read_clock();
         // Process reports of durable writes first, then messages from peers, then new requests.
         while let Some(report) = self.batch.reports.pop_front() {
-            self.replica.handle(now, report)?;
+            self.core.handle(now, report)?;
         }
         while let Some(envelope) = self.batch.envelopes.pop_front() {
-            self.replica.handle(now, Input::Deliver(envelope))?;
+            self.core.handle(now, Input::Deliver(envelope))?;
         }
         self.batch.envelopes.shrink_to(KEPT_ENVELOPES);
-        self.write_queue.expire(now, &self.replica);
+        self.write_queue.expire(now, &self.core);
         while let Some(request) = self.next_request(now) {
             if let Some(input) = self.register_request(request, mailbox) {
-                self.replica.handle(now, input)?;
+                self.core.handle(now, input)?;
             }
         }
         for (request, error) in self.write_queue.failed.drain(..) {
             self.responses.push(request, Response::Failed(error));
         }
-        self.replica.handle(now, Input::Time)?;
-        while let Some(output) = self.replica.poll()? {
+        self.core.handle(now, Input::Time)?;
+        while let Some(output) = self.core.poll()? {
             match output {
                 Output::Respond { request_id, response } => self.finish(request_id, response),
                 Output::LeaseLost(lease) => self.responses.lost_leases.push(lease),
                 output => execute(output)?,
             }
         }
-        self.write_queue.observe(now, self.replica.machine());
+        self.write_queue.observe(now, self.core.machine());
         self.finish_compactions(now);
         self.finish_lookups();
         self.finish_drain();
-        let version = self.replica.machine().members().version();
-        let attributes_version = self.replica.machine().attributes_version().get();
+        let version = self.core.machine().members().version();
+        let attributes_version = self.core.machine().attributes_version().get();
         while let Some(timer) = self
             .timers
             .take_expired(now)
@@ -151,17 +151,17 @@ impl Driver {
         Ok(std::mem::take(&mut self.responses))
     }
 
-    /// Returns the next request for the replica. A write may have to wait for its turn.
+    /// Returns the next request for the core. A write may have to wait for its turn.
     fn next_request(&mut self, now: Instant) -> Option<PendingRequest> {
-        let (queue, machine) = (&mut self.write_queue, self.replica.machine());
+        let (queue, machine) = (&mut self.write_queue, self.core.machine());
         let mut arrived = std::iter::from_fn(|| self.batch.requests.pop_front());
         let admitted = arrived.find_map(|it| queue.admit(it, machine));
         admitted.or_else(|| queue.pop(now, machine))
     }
 
-    /// Returns the status of the replica. Its counts include the writes that wait for their turn.
-    pub fn status(&self) -> ReplicaStatus {
-        let mut status = self.replica.status();
+    /// Returns the status of the core. Its counts include the writes that wait for their turn.
+    pub fn status(&self) -> CoreStatus {
+        let mut status = self.core.status();
         status.pending_writes += self.write_queue.len();
         status.failed_writes += self.write_queue.expired;
         status
@@ -169,7 +169,7 @@ impl Driver {
 
     /// Returns the time at which the next iteration must run at the latest.
     pub fn wake_at(&self) -> Instant {
-        let at = self.lookups.front().map_or(self.replica.wake_at(), |next| next.received_at);
+        let at = self.lookups.front().map_or(self.core.wake_at(), |next| next.received_at);
         self.timers.next_due().into_iter().fold(at.min(self.write_queue.wake_at()), Instant::min)
     }
 
@@ -178,7 +178,7 @@ impl Driver {
     /// Returns whether to call this again. Every few calls, the caller must release the driver lock
     /// for other threads, and run an iteration.
     pub fn collect_garbage(&mut self, record_count: usize) -> bool {
-        let mut gc = self.replica.garbage_collector();
+        let mut gc = self.core.garbage_collector();
         let before = gc.physically_compacted();
         let has_more = gc.collect(record_count);
         // Return true if GC has progressed while compactions wait for it: the next iteration can
@@ -190,12 +190,12 @@ impl Driver {
     ///
     /// Must be called after every iteration.
     pub fn assist_gc(&mut self) {
-        self.replica.garbage_collector().assist();
+        self.core.garbage_collector().assist();
     }
 
     /// Takes out all unanswered requests and all managed leases of a node that shuts down.
     ///
-    /// The requests fail with the error from `make_error`. If the replica has received a write, the
+    /// The requests fail with the error from `make_error`. If the core has received a write, the
     /// error reports its outcome as unknown, because it may still be applied.
     pub fn take_unanswered(
         &mut self,
@@ -225,11 +225,11 @@ impl Driver {
         queued.append(&mut self.batch.requests);
         self.batch = MailboxBatch::default();
         queued.into_iter().for_each(|it| unanswered.push(it, Response::Failed(make_error())));
-        lost_leases.extend(self.replica.end_managed_leases());
+        lost_leases.extend(self.core.end_managed_leases());
         Responses { lost_leases, ..unanswered }
     }
 
-    /// Appends the sizes and limits of everything except the replica. Call it between iterations.
+    /// Appends the sizes and limits of everything except the core. Call it between iterations.
     #[cfg(any(test, feature = "internals"))]
     pub fn sizes(&self, mailbox: &Mailbox, out: &mut Vec<BoundedSize>) {
         mailbox.sizes(out);
@@ -246,7 +246,7 @@ impl Driver {
         ]);
     }
 
-    /// Registers a request and returns the input for the replica, or `None` for a timer.
+    /// Registers a request and returns the input for the core, or `None` for a timer.
     fn register_request(
         &mut self,
         mut pending: PendingRequest,
@@ -281,7 +281,7 @@ impl Driver {
                 MemberInput::Found(FoundRequest { request_id, backup: backup.take() }).into()
             }
             Request::Leave => {
-                let leave = MemberChange::Leave { id: self.replica.address().node };
+                let leave = MemberChange::Leave { id: self.core.address().node };
                 let payload = Command::ChangeMembers(Box::new(leave)).encode();
                 Input::Write { request_id, payload, deadline }
             }
@@ -303,7 +303,7 @@ impl Driver {
 
     /// Starts a timer or a wait for other members, or rejects it if there are too many.
     fn add_timer(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
-        // Timers have a limit of their own, because the replica has no work for them.
+        // Timers have a limit of their own, because the core has no work for them.
         mailbox.mark_completed(1, 0);
         let limit = mailbox.max_timers();
         let added = match pending.request {
@@ -324,15 +324,15 @@ impl Driver {
         }
     }
 
-    /// Handles the response of the replica to a request.
+    /// Handles the response of the core to a request.
     fn finish(&mut self, request_id: RequestId, response: Response) {
         let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
         let pending = self.pending_requests[index].take().expect("a request has one response");
         self.free_slots.push(index);
         self.write_queue.on_response(&pending, &response);
         // Most outputs of a large batch are responses. Growing the list would copy them repeatedly.
-        self.responses.responses.reserve(self.replica.output_count() + 1);
-        let machine = self.replica.machine();
+        self.responses.responses.reserve(self.core.output_count() + 1);
+        let machine = self.core.machine();
         match (&pending.request, response) {
             (
                 Request::Compact(_),
@@ -362,8 +362,7 @@ impl Driver {
         while items < MAX_CHANGES * KEYS_PER_CHANGE
             && let Some(pending) = self.lookups.pop_front()
         {
-            let response =
-                look_up(&self.replica, &pending.request).unwrap_or_else(Response::Failed);
+            let response = look_up(&self.core, &pending.request).unwrap_or_else(Response::Failed);
             items += match &response {
                 Response::Lease(LeaseState { keys: LeaseKeys::Listed(keys), .. }) => keys.len(),
                 Response::Leases((_, page)) => page.examined,
@@ -380,14 +379,14 @@ impl Driver {
             && self.write_queue.len() == 0
             && self.pending_compactions.is_empty()
             && self.lookups.is_empty();
-        while let Some(closer) = self.closers.pop_if(|_| is_idle || self.replica.is_leaderless()) {
+        while let Some(closer) = self.closers.pop_if(|_| is_idle || self.core.is_leaderless()) {
             self.responses.push(closer, Response::Done);
         }
     }
 
     /// Responds to compactions whose garbage is collected or whose deadline has passed.
     fn finish_compactions(&mut self, now: Instant) {
-        let collected = self.replica.garbage_collector().physically_compacted();
+        let collected = self.core.garbage_collector().physically_compacted();
         let is_finished =
             |it: &mut PendingCompaction| collected >= it.gc_target || it.deadline <= now;
         for compaction in self.pending_compactions.extract_if(.., is_finished) {
@@ -404,16 +403,16 @@ impl Driver {
 }
 
 /// Reads what a lookup requests from the state of this member.
-fn look_up(replica: &Replica, request: &Request) -> Result<Response> {
+fn look_up(core: &NodeCore, request: &Request) -> Result<Response> {
     let Request::Lookup(lookup) = request else {
-        return Ok(Response::Members(Box::new(replica.member_list())));
+        return Ok(Response::Members(Box::new(core.member_list())));
     };
-    replica.watch_hub().check_not_diverged()?;
-    let machine = replica.machine();
+    core.watch_hub().check_not_diverged()?;
+    let machine = core.machine();
     let revision = machine.mvcc().revision();
     Ok(match &**lookup {
         Lookup::Lease { lease, filter, with_keys } => {
-            let info = replica.lease_info(*lease, filter);
+            let info = core.lease_info(*lease, filter);
             let has_keys = *with_keys && info.is_some();
             let keys = if has_keys { machine.lease_keys(*lease)? } else { LeaseKeys::default() };
             Response::Lease(LeaseState { revision, info, keys })
@@ -423,7 +422,7 @@ fn look_up(replica: &Replica, request: &Request) -> Result<Response> {
         }
         Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(range)),
         Lookup::MemberNames => Response::MemberNames(
-            replica.member_list().members.into_iter().map(|it| (it.id, it.name)).collect(),
+            core.member_list().members.into_iter().map(|it| (it.id, it.name)).collect(),
         ),
         _ => return Err(Error::invalid("the event loop does not run this lookup")),
     })

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backend::Limits;
-use crate::config::{Config, TICKS_PER_HEARTBEAT};
-use crate::entry::{HardState, SnapshotMetadata};
+use crate::config::Config;
+use crate::entry::SnapshotMetadata;
 use crate::error::{Error, Result};
-use crate::ids::{ClusterId, Index};
-use crate::replication::consensus::ConsensusInit;
+use crate::ids::ClusterId;
+use crate::lifecycle::{DirectoryState, NodeCore, RecoveredNode, SearchCause};
 use crate::replication::envelope::EnvelopeAddress;
-use crate::replication::members::{DirectoryState, MemberPlan, SearchCause, SecretSeed};
-use crate::replication::{NodeIdentity, Replica, ReplicaSettings, RestoredMember, RetentionPolicy};
+use crate::replication::members::{MemberPlan, SecretSeed};
+use crate::replication::{NodeIdentity, ReplicaSettings, RetentionPolicy, StoredLog};
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
 use crate::storage::{
     DirLock, LockedDirs, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions,
@@ -25,9 +25,6 @@ use super::disk_io::{LogStorage, disk_io, snapshot_file};
 use super::event_loop::Driver;
 use super::mailbox::{Mailbox, MailboxLimits};
 use super::recovery::StateRecovery;
-
-/// The maximum size of the entries that are applied in one batch, in bytes.
-const MAX_APPLY_BYTES: u64 = 8 << 20;
 
 /// The log in memory after an open is at most the maximum size of the log divided by this: 4 MiB by
 /// default, or some 10,000 small entries.
@@ -69,11 +66,8 @@ pub fn open(
     let has_seeds = config.seeds.iter().any(|seed| seed != address);
     let founds_alone = config.found_if_all_empty && !has_seeds && settings.voters == 1;
     if founds_alone && dirs.identity()?.is_none() {
-        // The replica numbers its own directories from 0, so this number never repeats.
-        let plan = MemberPlan::founder(&settings, address, seed, u64::MAX);
-        create_in(&dirs, config, &plan)?;
-        let (cluster, member, id) = (plan.genesis.cluster, &*config.name, plan.identity.node);
-        tracing::info!(%cluster, member, %id, "founded a cluster");
+        // The core numbers its own directories from 0, so this number never repeats.
+        found(&dirs, config, &MemberPlan::founder(&settings, address, seed, u64::MAX))?;
     }
     let cluster = check_identity(config, &dirs)?;
     let max_newest_bytes = config.snapshot_log_bytes / NEWEST_LOG_DIVISOR;
@@ -94,27 +88,30 @@ pub fn open(
         }
         Err(error) => return Err(error),
     };
-    let mut restored = match &mut storage {
-        Some(storage) => restore(config, seed, recovery, storage)?,
-        None => without_data(config, seed, cluster),
+    let cluster = storage.as_ref().map_or(cluster, |storage| storage.identity.cluster);
+    let empty = || StateMachine::new(Genesis { cluster, ..Genesis::default() });
+    let (identity, machine, log) = match &mut storage {
+        Some(storage) => recovered_member(seed, recovery, storage)?,
+        None => (seed.identity(0), empty(), None),
     };
     let (has_healed, damages) = (dirs.has_healed()?, dirs.snapshots.broken_count());
-    restored.directory = DirectoryState { cause, has_healed, damages };
-    let replica = Replica::new(settings, restored, now)?;
-    report_open(config, &replica, storage.as_ref());
+    let directory = DirectoryState { cause, has_healed, damages };
+    let recovered = RecoveredNode { identity, cluster, machine, log, directory, seed };
+    let core = NodeCore::new(settings, recovered, now)?;
+    report_open(config, &core, storage.as_ref());
     #[cfg(any(test, feature = "internals"))]
     let was_truncated = storage.as_ref().is_some_and(|storage| storage.truncated.is_some());
     let (snapshots, lock) = (dirs.snapshots.clone(), Arc::clone(&dirs.lock));
     let (log, worker) = disk_io(storage.map(|storage| storage.wal), dirs, config);
     Ok(OpenedMember {
-        address: *replica.address(),
+        address: *core.address(),
         limits: limits(config),
         mailbox: Mailbox::new(MailboxLimits {
             max_requests: config.max_pending_requests,
             max_request_bytes: config.max_pending_bytes,
             max_envelope_bytes: config.max_received_bytes(),
         }),
-        driver: Driver::new(replica, limits(config)),
+        driver: Driver::new(core, limits(config)),
         log,
         worker,
         snapshots,
@@ -141,6 +138,13 @@ pub fn create(config: &Config, plan: &MemberPlan) -> Result<()> {
     create_in(&lock(config)?, config, plan)
 }
 
+fn found(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
+    create_in(dirs, config, plan)?;
+    let (cluster, member, id) = (plan.genesis.cluster, &*config.name, plan.identity.node);
+    tracing::info!(%cluster, member, %id, "founded a cluster");
+    Ok(())
+}
+
 fn create_in(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
     let state = first_state(dirs.snapshots.vfs(), plan)?;
     create_member(dirs, &config.name, plan, state.as_ref(), config.value_memory_bytes).map(drop)
@@ -160,28 +164,12 @@ fn lock(config: &Config) -> Result<LockedDirs> {
     LockedDirs::lock(vfs, options)
 }
 
-/// Returns the state of a node that has no log. It keeps its id if it joins or founds a cluster.
-fn without_data(config: &Config, seed: SecretSeed, cluster: ClusterId) -> RestoredMember {
-    let identity = seed.identity(0);
-    RestoredMember {
-        identity,
-        cluster,
-        consensus_init: consensus_init(config, identity),
-        machine: StateMachine::new(Genesis { cluster, ..Genesis::default() }),
-        saved_snapshot: None,
-        applied_bytes: 0,
-        directory: DirectoryState::default(),
-        seed,
-    }
-}
-
-/// Combines the recovered state with the rest of the log.
-fn restore(
-    config: &Config,
+/// Returns the identity of a member, its recovered state, and the rest of its log.
+fn recovered_member(
     seed: SecretSeed,
     recovery: StateRecovery,
     storage: &mut OpenedStorage,
-) -> Result<RestoredMember> {
+) -> Result<(NodeIdentity, StateMachine, Option<StoredLog>)> {
     let StateRecovery { machine, newest, applied_bytes, .. } = recovery;
     let owner = storage.identity;
     let count = u32::try_from(owner.boot).map_err(|_| {
@@ -190,45 +178,18 @@ fn restore(
     let identity =
         NodeIdentity { node: owner.node, incarnation: owner.incarnation, boot: seed.boot(count) };
     let (index, term) = machine.applied();
-    let consensus_init = ConsensusInit {
+    let log = StoredLog {
         hard_state: storage.hard_state,
-        applied: index,
         metadata: SnapshotMetadata { index, term, conf: machine.conf().clone() },
         entries: newest.into_iter().chain(std::mem::take(&mut storage.entries)).collect(),
-        ..consensus_init(config, identity)
-    };
-    Ok(RestoredMember {
-        identity,
-        cluster: owner.cluster,
-        consensus_init,
-        machine,
-        saved_snapshot: storage.snapshot.take().map(snapshot_file),
+        snapshot: storage.snapshot.take().map(snapshot_file),
         applied_bytes,
-        directory: DirectoryState::default(),
-        seed,
-    })
+    };
+    Ok((identity, machine, Some(log)))
 }
 
-/// Returns the settings of consensus, with an empty log.
-fn consensus_init(config: &Config, identity: NodeIdentity) -> ConsensusInit {
-    ConsensusInit {
-        id: identity.node,
-        seed: identity.read_round_seed(),
-        election_ticks: config.election_ticks(),
-        heartbeat_ticks: TICKS_PER_HEARTBEAT as usize,
-        max_append_bytes: config.max_append_bytes() as u64,
-        max_inflight: config.max_inflight_appends,
-        max_uncommitted_bytes: config.max_received_bytes() as u64,
-        max_apply_bytes: MAX_APPLY_BYTES,
-        hard_state: HardState::default(),
-        applied: Index::default(),
-        metadata: SnapshotMetadata::default(),
-        entries: Vec::new(),
-    }
-}
-
-fn report_open(config: &Config, replica: &Replica, storage: Option<&OpenedStorage>) {
-    let EnvelopeAddress { cluster, node: id, .. } = *replica.address();
+fn report_open(config: &Config, core: &NodeCore, storage: Option<&OpenedStorage>) {
+    let EnvelopeAddress { cluster, node: id, .. } = *core.address();
     let (member, dir) = (&*config.name, config.data_dir.display());
     let Some(storage) = storage else {
         return tracing::info!(%cluster, member, %dir, "opened without data: asks the seeds");
@@ -237,7 +198,7 @@ fn report_open(config: &Config, replica: &Replica, storage: Option<&OpenedStorag
         let (path, offset, cause) = (torn.path.display(), torn.offset, torn.cause);
         tracing::info!(%cluster, member, %path, offset, cause, "removed an incomplete log write");
     }
-    let (revision, (applied, _)) = (replica.reader().revision(), replica.machine().applied());
+    let (revision, (applied, _)) = (core.reader().revision(), core.machine().applied());
     tracing::info!(%cluster, member, %id, %dir, %revision, %applied, "opened the member");
 }
 
@@ -262,6 +223,10 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> ReplicaSe
         tick: config.tick(),
         heartbeat: config.heartbeat_interval,
         election: config.election_timeout,
+        election_ticks: config.election_ticks(),
+        max_append_bytes: config.max_append_bytes() as u64,
+        max_inflight: config.max_inflight_appends,
+        max_uncommitted_bytes: config.max_received_bytes() as u64,
         snapshot_count: config.snapshot_count,
         snapshot_log_bytes: config.snapshot_log_bytes,
         disk_margin_bytes: config.disk_margin_bytes(),

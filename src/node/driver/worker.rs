@@ -67,10 +67,10 @@ impl SnapshotWorker {
         worker
     }
 
-    /// Runs one job and returns the report for the replica, if the job has one.
+    /// Runs one job and returns the report for the core, if the job has one.
     ///
     /// If `should_stop` returns true while a snapshot is written, the job stops after the current
-    /// megabyte. If the disk fails, the report says so, and the replica tries again later, because
+    /// megabyte. If the disk fails, the report says so, and the core tries again later, because
     /// the log is not affected. After an error, the node must halt: `job` is not a snapshot job, or
     /// the files of a new member are incomplete.
     pub fn run_job(

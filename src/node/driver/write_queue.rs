@@ -18,7 +18,7 @@ use super::mailbox::PendingRequest;
 use crate::agent::Deadlines;
 use crate::backend::{Limits, Request, Response, quota};
 use crate::error::{Error, ErrorKind, Result};
-use crate::replication::Replica;
+use crate::lifecycle::NodeCore;
 use crate::send_window::SendWindow;
 use crate::state_machine::{Command, STEP_COST, StateMachine, decode_unstamped, write_cost};
 use crate::time::Instant;
@@ -44,7 +44,7 @@ pub(super) struct WriteQueue {
     small: WindowedQueue,
     medium: WindowedQueue,
     large: FairQueue,
-    /// Whether the replica has a large write.
+    /// Whether the core has a large write.
     has_sent_large: bool,
     /// The writes that were refused or have expired, with their errors.
     pub(super) failed: Vec<(PendingRequest, Error)>,
@@ -96,7 +96,7 @@ impl WriteQueue {
         }
     }
 
-    /// Returns a request if the replica may have it at once. Otherwise queues or refuses it.
+    /// Returns a request if the core may have it at once. Otherwise queues or refuses it.
     pub(super) fn admit(
         &mut self,
         mut request: PendingRequest,
@@ -165,7 +165,7 @@ impl WriteQueue {
         Err(Error::new(ErrorKind::Overloaded, text))
     }
 
-    /// Returns the next write for the replica, if there is room for one.
+    /// Returns the next write for the core, if there is room for one.
     pub(super) fn pop(&mut self, now: Instant, machine: &StateMachine) -> Option<PendingRequest> {
         loop {
             let is_large = self.large_due().is_some_and(|at| at <= now);
@@ -207,7 +207,7 @@ impl WriteQueue {
         decode_unstamped(payload).map_or(Ok(()), check)
     }
 
-    /// Records that the replica has responded to a request.
+    /// Records that the core has responded to a request.
     pub(super) fn on_response(&mut self, request: &PendingRequest, response: &Response) {
         let Some(queue) = self.windowed(request.cost) else { return self.has_sent_large = false };
         match response {
@@ -226,14 +226,14 @@ impl WriteQueue {
     }
 
     /// Fails the writes whose deadline has passed. Runs before each iteration.
-    pub(super) fn expire(&mut self, now: Instant, replica: &Replica) {
+    pub(super) fn expire(&mut self, now: Instant, core: &NodeCore) {
         for queue in [&mut self.small, &mut self.medium] {
             queue.window.advance(now, self.limits.election_timeout);
         }
         if !self.deadlines.start_expiry(now) || self.len() == 0 {
             return;
         }
-        let reason = match replica.outage() {
+        let reason = match core.outage() {
             Some((_, reason)) => format!("in an outage: {reason}"),
             None => "while it waited for other writes".to_owned(),
         };

@@ -1,8 +1,7 @@
-//! What consensus offers to change the members, and to continue as a new member.
+//! What consensus offers to change the members.
 
-use super::{Consensus, ConsensusInit, ProposeError, conf};
-use crate::entry::{ConfStep, HardState, SnapshotMetadata};
-use crate::error::Error;
+use super::{Consensus, ProposeError, conf};
+use crate::entry::ConfStep;
 use crate::ids::{Index, NodeId, Term};
 
 impl Consensus {
@@ -28,27 +27,6 @@ impl Consensus {
         raft.become_follower(raft.term, raft::INVALID_ID);
     }
 
-    /// Returns whether no write to the log is pending.
-    pub fn is_idle(&self) -> bool {
-        self.durability.is_idle() && !self.raw_node.has_ready() && self.effects.is_empty()
-    }
-
-    /// Starts again as the new member `id`, with an empty log after `metadata` (R12).
-    ///
-    /// Consensus must be idle: the tickets of old writes would be mistaken for those of new ones.
-    pub fn restart_as(
-        &mut self,
-        id: NodeId,
-        seed: u64,
-        metadata: SnapshotMetadata,
-    ) -> Result<(), Error> {
-        assert!(self.durability.is_idle(), "the previous member has no pending write");
-        let (hard_state, applied) = (HardState::after(&metadata), metadata.index);
-        let settings = self.settings.clone();
-        *self = Self::new(ConsensusInit { id, seed, hard_state, metadata, applied, ..settings })?;
-        Ok(())
-    }
-
     /// Returns the last committed entry that a member has acknowledged to this leader.
     ///
     /// The term is 0 if the log in memory no longer contains the entry.
@@ -65,16 +43,13 @@ impl Consensus {
         log.last_index() >= index.get() && log.last_term() >= term.get()
     }
 
+    /// Returns whether the directory contains a state of the cluster, or is installing one.
+    pub fn has_state(&self) -> bool {
+        self.last_index().get() > 0
+    }
+
     /// Returns the index of the last entry, durable or not.
     pub fn last_index(&self) -> Index {
         Index::new(self.raw_node.raft.raft_log.last_index())
-    }
-}
-
-impl ConsensusInit {
-    /// Returns the same settings without a log.
-    pub(super) fn without_log(&self) -> Self {
-        let (metadata, applied) = (SnapshotMetadata::default(), Index::default());
-        Self { metadata, applied, entries: Vec::new(), ..*self }
     }
 }

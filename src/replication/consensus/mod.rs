@@ -91,7 +91,7 @@ use self::ready::DurabilityTracker;
 use self::start::{check_start, proven_commit, raft_config};
 #[cfg(any(test, feature = "internals"))]
 pub use self::status::LogInspection;
-pub use self::status::{ConsensusStatus, RaftRole, RoleInfo};
+pub use self::status::{RaftRole, RoleInfo};
 pub use self::wire::Message;
 use super::io::LogWrite;
 use crate::entry::{ConfState, Entry, HardState, SnapshotMetadata};
@@ -163,6 +163,17 @@ pub enum ConsensusEffect {
     RoleChanged(RoleInfo),
 }
 
+impl ConsensusEffect {
+    /// Returns whether the effect only moves a write or a read along.
+    pub fn serves_requests(&self) -> bool {
+        match self {
+            Self::Send { .. } | Self::ReadReady { .. } => true,
+            Self::Persist(write) => write.install_snapshot.is_none(),
+            _ => false,
+        }
+    }
+}
+
 /// The reason why a batch of proposals was rejected. No part of the batch was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
@@ -184,8 +195,9 @@ pub enum ProposeError {
 pub struct Consensus {
     raw_node: RawNode<LogView>,
     id: u64,
-    /// The settings, without the log.
-    settings: ConsensusInit,
+    election_ticks: usize,
+    #[cfg(any(test, feature = "internals"))]
+    max_uncommitted_bytes: u64,
     campaigns: CampaignCounter,
     read_rounds: ReadRounds,
     durability: DurabilityTracker,
@@ -211,13 +223,15 @@ impl Consensus {
         check_start(&start)?;
         let config = raft_config(&start);
         let hard_state = HardState { commit: proven_commit(&start), ..start.hard_state };
-        let (base_index, settings) = (start.metadata.index.get(), start.without_log());
+        let base_index = start.metadata.index.get();
         let log = LogView::new(start.metadata, hard_state, start.entries);
         let raw_node = RawNode::new(&config, log, &logger::logger())
             .map_err(|error| Error::config(format!("consensus cannot start: {error}")))?;
         Ok(Self {
             id: start.id.get(),
-            settings,
+            election_ticks: start.election_ticks,
+            #[cfg(any(test, feature = "internals"))]
+            max_uncommitted_bytes: start.max_uncommitted_bytes,
             campaigns: CampaignCounter::default(),
             read_rounds: ReadRounds::new(start.id.get(), start.seed),
             durability: DurabilityTracker::default(),
@@ -247,7 +261,7 @@ impl Consensus {
         let campaigns = self.campaigns.count_in_term(term, has_leader);
         let voters = raft.prs().conf().voters().ids();
         let timeout =
-            election_timeout(self.id, voters.iter(), term, campaigns, self.settings.election_ticks);
+            election_timeout(self.id, voters.iter(), term, campaigns, self.election_ticks);
         let raft = &mut self.raw_node.raft;
         raft.set_randomized_election_timeout(timeout);
         if !leads && raft.promotable() && raft.election_elapsed + 1 >= timeout {

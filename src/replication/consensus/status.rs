@@ -97,7 +97,7 @@ impl Consensus {
         if raft.leader_id == 0 {
             0
         } else {
-            self.settings.election_ticks.saturating_sub(raft.election_elapsed)
+            self.election_ticks.saturating_sub(raft.election_elapsed)
         }
     }
 
@@ -194,7 +194,7 @@ impl Consensus {
             // If nothing is uncommitted, the `raft` crate accepts a batch of any size. The largest
             // batch contains all pending writes of local callers, and all received writes of other
             // members. Each of these two groups has at most `max_uncommitted_bytes`.
-            let most = self.settings.max_uncommitted_bytes.saturating_mul(2);
+            let most = self.max_uncommitted_bytes.saturating_mul(2);
             let size = raft.uncommitted_size() as u64;
             out.push(BoundedSize { name: "uncommitted bytes", value: size, limit: most });
         }
@@ -222,6 +222,6 @@ impl Consensus {
         let raft = &self.raw_node.raft;
         let appends = (raft.max_inflight as u64).saturating_add(64);
         let window = raft.max_msg_size.saturating_mul(2).saturating_mul(appends);
-        window.max(self.settings.max_uncommitted_bytes).saturating_mul(2)
+        window.max(self.max_uncommitted_bytes).saturating_mul(2)
     }
 }

@@ -7,19 +7,23 @@
 //! A member counts as reachable if it has acknowledged the entry with the request. Older signs of
 //! life would not do: the member may have stopped just before the request.
 
-use super::super::Replica;
-use super::founding::Purpose;
-use crate::agent::WriteOwner;
+use super::super::consensus::Consensus;
+use super::super::{Context, NodeState, Replica};
+use super::hello::greet;
+use super::plan::{Purpose, SecretSeed};
+use crate::agent::{PendingWrites, WriteOwner};
 use crate::ids::{Index, NodeId};
-use crate::state_machine::{Command, MemberChange, MemberRejection, PendingChange};
+use crate::state_machine::{Command, MemberChange, MemberRejection, PendingChange, StateMachine};
 use crate::time::Instant;
 
 /// How many election timeouts the leader waits before it refuses a change.
 const CHANGE_TIMEOUTS: u32 = 2;
 
 /// The leader's work on the pending change.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ChangeCoordinator {
+    /// The source of the secrets of removals.
+    seed: SecretSeed,
     /// Whether a request of this node itself is pending.
     pub is_requesting: bool,
     attempt: Option<ChangeAttempt>,
@@ -46,6 +50,26 @@ struct AddressTrial {
 }
 
 impl ChangeCoordinator {
+    pub fn new(seed: SecretSeed) -> Self {
+        Self { seed, is_requesting: false, attempt: None }
+    }
+
+    /// Requests a change or a raise for this leader, unless its last request is still pending.
+    ///
+    /// The leader therefore accepts no node during its raise.
+    pub fn request(&mut self, cx: &mut Context, writes: &mut PendingWrites, command: &Command) {
+        if !self.is_requesting {
+            self.is_requesting =
+                writes.push_internal(cx, WriteOwner::MemberChange, command.encode());
+        }
+    }
+
+    pub fn end_attempt(&mut self, cx: &mut Context) {
+        if self.attempt.take().is_some() && cx.peers.trial.take().is_some() {
+            cx.publish_peers();
+        }
+    }
+
     /// Handles the reply of a member, with its bound incarnation, to a hello of `round`.
     pub(super) fn on_reply(&mut self, from: NodeId, round: u64) {
         if let Some(trial) = self.attempt.as_mut().and_then(|attempt| attempt.trial.as_mut()) {
@@ -66,27 +90,28 @@ enum ChangeAction {
     Finish,
 }
 
-impl Replica {
-    /// Requests a change for this leader, unless its last request is still pending.
-    pub(super) fn request_change(&mut self, change: MemberChange) {
-        self.request_once(&Command::ChangeMembers(Box::new(change)));
-    }
+/// Takes the steps of the pending change on the leader.
+pub struct ChangeHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    consensus: &'a mut Consensus,
+    changes: &'a mut ChangeCoordinator,
+}
 
-    /// This leader requests one change or raise at a time, so it accepts no node during its raise.
-    pub(super) fn request_once(&mut self, command: &Command) {
-        if !self.changes.is_requesting {
-            self.changes.is_requesting =
-                self.writes.push_internal(&mut self.cx, WriteOwner::MemberChange, command.encode());
-        }
+impl<'a> ChangeHandler<'a> {
+    pub fn new(node: &'a mut NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, .. } = node;
+        let Replica { consensus, changes, .. } = replica;
+        Self { cx, machine, consensus, changes }
     }
 
     /// Takes the next step of the pending change, if this member leads.
-    pub(in crate::replication) fn advance_change(&mut self) {
+    pub fn advance(&mut self) {
         let pending = self.machine.members().pending().filter(|_| self.cx.is_leader());
-        let Some(pending) = pending.cloned() else { return self.end_attempt() };
+        let Some(pending) = pending.cloned() else { return self.changes.end_attempt(self.cx) };
         let requested_at = pending.requested_at;
         if self.changes.attempt.as_ref().is_some_and(|it| it.requested_at != requested_at) {
-            self.end_attempt();
+            self.changes.end_attempt(self.cx);
         }
         let deadline = self.cx.now.after(self.cx.settings.election * CHANGE_TIMEOUTS);
         let first = ChangeAttempt { requested_at, deadline, proposed: requested_at, trial: None };
@@ -117,7 +142,7 @@ impl Replica {
                 return self.on_step_proposed(is_proposed);
             }
         };
-        let secret = self.search.seed.number(Purpose::Secret, requested_at.get());
+        let secret = self.changes.seed.number(Purpose::Secret, requested_at.get());
         let finish = Command::FinishChange { requested_at, refusal: refusal.map(Box::new), secret };
         let is_proposed = self.consensus.propose(vec![self.cx.encode_once(&finish)]).is_ok();
         self.on_step_proposed(is_proposed);
@@ -183,20 +208,14 @@ impl Replica {
             Some(trial) if now.since(trial.last_hello_at) < self.cx.settings.heartbeat => return,
             Some(trial) => trial.last_hello_at = now,
             None => {
-                self.admission.round += 1;
-                let round = self.admission.round;
+                self.cx.peers.trial_count += 1;
+                let round = self.cx.peers.trial_count;
                 attempt.trial =
                     Some(AddressTrial { member, round, last_hello_at: now, has_replied: false });
                 self.cx.peers.trial = Some((member, address));
                 self.cx.publish_peers();
             }
         }
-        self.greet(member);
-    }
-
-    pub(super) fn end_attempt(&mut self) {
-        if self.changes.attempt.take().is_some() && self.cx.peers.trial.take().is_some() {
-            self.cx.publish_peers();
-        }
+        greet(self.cx, self.consensus, member);
     }
 }

@@ -6,14 +6,19 @@
 
 use std::time::Duration;
 
-use super::super::Replica;
-use super::super::disk::{DiskRoom, peer_room};
+use super::super::consensus::Consensus;
+use super::super::disk::{DiskRoom, DiskState, peer_room};
 use super::super::envelope::EnvelopeBody;
+use super::super::{Context, NodeState, Replica};
+use super::admission::{Admission, ReplicaEnd};
+use super::changes::ChangeCoordinator;
+use super::upgrade::due_raise;
+use crate::agent::PendingWrites;
 use crate::autopilot::{Autopilot, AutopilotSettings, MemberObservation};
 use crate::codec::impl_encode;
 use crate::ids::{Index, NodeId, Term};
 use crate::membership::{MAX_LISTED_MEMBERS, MemberInfo, MemberList, MemberRole, PromotionDelay};
-use crate::state_machine::{Member, MemberChange};
+use crate::state_machine::{Command, Member, MemberChange, Membership, StateMachine};
 use crate::time::{Instant, nanos};
 use crate::vec_map::VecMap;
 
@@ -56,8 +61,9 @@ impl ProgressReport {
 /// The health of the members, as far as this one knows it.
 #[derive(Debug, Default)]
 pub struct MemberHealth {
-    /// The last report from a leader, and when it arrived.
-    received: Option<(Instant, ProgressReport)>,
+    /// The last report from a leader.
+    received: ProgressReport,
+    awaits_other_cluster: bool,
     next_report_at: Instant,
     learners: VecMap<NodeId, LearnerRound>,
     /// When this member first saw each unused invitation, by member and index.
@@ -80,30 +86,133 @@ struct LearnerRound {
 }
 
 impl MemberHealth {
-    pub(super) fn on_leader_changed(&mut self) {
+    pub fn on_leader_changed(&mut self) {
         self.learners.clear();
         self.next_report_at = Instant::default();
     }
-}
 
-impl Replica {
-    /// Returns whether this member leads, or has heard from a leader within an election timeout.
-    pub(super) fn has_contact(&self) -> bool {
-        let is_recent = |(at, _): &(Instant, _)| self.cx.now.since(*at) < self.cx.settings.election;
-        self.cx.is_leader() || self.health.received.as_ref().is_some_and(is_recent)
+    /// Warns if the cluster has another minimum number of voters than the setting of this node.
+    pub fn compare_min_voters(&mut self, cx: &Context, members: &Membership) {
+        let (voters, setting) = (members.min_voters(), cx.settings.voters);
+        if std::mem::replace(&mut self.compared_voters, voters) != voters
+            && ![0, setting].contains(&voters)
+            && cx.settings.autopilot
+        {
+            cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, voters, setting,
+                    "ignored the setting voters: set_voters changes the value of the cluster"
+                );
+            });
+        }
     }
 
-    /// Measures the members, acts on the result and reports it. Runs once per tick on the leader.
-    pub(in crate::replication) fn watch_members(&mut self) {
+    /// Returns the policy of this leader, with its current observations.
+    fn autopilot<'a>(&self, cx: &Context, members: &'a Membership) -> Autopilot<'a> {
+        let observe = |&Member { id, invited_at, .. }: &Member| {
+            let current_since = self.learners.get(&id).and_then(|round| round.keeps_up_since);
+            let observation = MemberObservation {
+                is_responding: cx.is_responding(id),
+                absence: cx.peers.by_id.get(&id).filter(|it| it.is_lost).map(|it| it.absence),
+                current_for: current_since.map(|at| cx.now.since(at)),
+                invited_for: self.invitations.get(&(id, invited_at)).map(|at| cx.now.since(*at)),
+            };
+            (id, observation)
+        };
+        Autopilot {
+            settings: AutopilotSettings {
+                evicts: cx.settings.autopilot,
+                promotion_delay: cx.settings.promotion_delay,
+                remove_after: cx.settings.remove_after,
+                invitation_ttl: cx.settings.invitation_ttl,
+            },
+            members,
+            observations: members.iter().map(observe).collect(),
+            awaits_other_cluster: self.awaits_other_cluster,
+        }
+    }
+
+    /// Returns the current measurements of this leader, or else the last report of a leader.
+    pub fn report(
+        &self,
+        cx: &Context,
+        members: &Membership,
+        consensus: &Consensus,
+        disk: &DiskState,
+    ) -> ProgressReport {
+        if !cx.is_leader() {
+            return self.received.clone();
+        }
+        let (commit, autopilot) = (consensus.status().commit, self.autopilot(cx, members));
+        let progress = |member: &Member| {
+            let peer = cx.peers.by_id.get(&member.id)?;
+            let acknowledged = peer.acknowledged.max(consensus.acknowledged(member.id));
+            let is_known = acknowledged.0.get() > 0;
+            let is_leader = member.id == cx.identity.node;
+            let last_heard = if is_leader { Some(cx.now) } else { peer.last_heard };
+            let progress = MemberProgress {
+                acknowledged,
+                lag: is_known.then(|| commit.get().saturating_sub(acknowledged.0.get())),
+                silence: last_heard.map(|at| nanos(cx.now.since(at))),
+                promotion_delay: autopilot.promotion_delay(member),
+                absence: if is_leader { 0 } else { nanos(peer.absence) },
+                is_disk_full: if is_leader {
+                    disk.is_full()
+                } else {
+                    peer_room(cx, member.id) < DiskRoom::Data
+                },
+            };
+            Some((member.id, progress))
+        };
+        ProgressReport { members: members.iter().filter_map(progress).collect() }
+    }
+}
+
+/// Observes the members, and requests the changes that the policy finds due.
+pub struct HealthHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    disk: &'a DiskState,
+    writes: &'a mut PendingWrites,
+    consensus: &'a Consensus,
+    health: &'a mut MemberHealth,
+    changes: &'a mut ChangeCoordinator,
+    admission: &'a mut Admission,
+}
+
+impl<'a> HealthHandler<'a> {
+    pub fn new(node: &'a mut NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, disk, writes, .. } = node;
+        let Replica { consensus, health, changes, admission, .. } = replica;
+        Self { cx, machine, disk, writes, consensus, health, changes, admission }
+    }
+
+    /// Runs once per tick. See [`Autopilot::awaits_other_cluster`].
+    pub fn tick(&mut self, awaits_other_cluster: bool) {
+        self.health.awaits_other_cluster = awaits_other_cluster;
+        if self.cx.is_leader() {
+            self.watch_members();
+        } else {
+            self.cx.peers.clear_reports();
+        }
+        self.note_invitations();
+    }
+
+    /// Measures the members, acts on the result and reports it.
+    fn watch_members(&mut self) {
         self.count_silent_ticks();
         self.measure_learners();
         self.request_due_change();
-        self.raise_format_if_due();
+        if let Some(raise) = due_raise(self.cx, self.machine) {
+            self.changes.request(self.cx, self.writes, &raise);
+        }
         if self.cx.now >= self.health.next_report_at && self.machine.members().len() > 1 {
             let interval = self.cx.settings.election / REPORTS_PER_TIMEOUT;
             self.health.next_report_at = self.cx.now.after(interval);
-            self.note_acknowledged();
-            let report = EnvelopeBody::Progress(self.progress_report());
+            note_acknowledged(self.cx, self.consensus);
+            let Self { cx, machine, consensus, disk, health, .. } = self;
+            let report = health.report(cx, machine.members(), consensus, disk);
+            let report = EnvelopeBody::Progress(report);
             self.cx.peers.others().into_iter().for_each(|id| self.cx.send(id, &report));
         }
     }
@@ -141,7 +250,7 @@ impl Replica {
         for &id in learners {
             let (commit, (acknowledged, _)) =
                 (self.machine.applied().0, self.consensus.acknowledged(id));
-            let is_responding = self.is_responding(id);
+            let is_responding = self.cx.is_responding(id);
             let first = LearnerRound { target: commit, began: now, keeps_up_since: None };
             let round = self.health.learners.get_or_insert_with(id, || first);
             let is_short = is_responding && now.since(round.began) < self.cx.settings.election;
@@ -156,39 +265,8 @@ impl Replica {
         }
     }
 
-    pub(super) fn is_responding(&self, id: NodeId) -> bool {
-        let last_heard = self.cx.peers.by_id.get(&id).and_then(|peer| peer.last_heard);
-        last_heard.is_some_and(|at| self.cx.now.since(at) < self.cx.settings.election)
-    }
-
-    /// Returns the policy of this leader, with its current observations.
-    fn autopilot(&self) -> Autopilot<'_> {
-        let Self { cx, health, .. } = self;
-        let observe = |&Member { id, invited_at, .. }: &Member| {
-            let current_since = health.learners.get(&id).and_then(|round| round.keeps_up_since);
-            let observation = MemberObservation {
-                is_responding: self.is_responding(id),
-                absence: cx.peers.by_id.get(&id).filter(|it| it.is_lost).map(|it| it.absence),
-                current_for: current_since.map(|at| cx.now.since(at)),
-                invited_for: health.invitations.get(&(id, invited_at)).map(|at| cx.now.since(*at)),
-            };
-            (id, observation)
-        };
-        Autopilot {
-            settings: AutopilotSettings {
-                evicts: cx.settings.autopilot,
-                promotion_delay: cx.settings.promotion_delay,
-                remove_after: cx.settings.remove_after,
-                invitation_ttl: cx.settings.invitation_ttl,
-            },
-            members: self.machine.members(),
-            observations: self.machine.members().iter().map(observe).collect(),
-            awaits_other_cluster: self.awaited_cluster().is_some(),
-        }
-    }
-
     fn request_due_change(&mut self) {
-        let change = self.autopilot().next_change();
+        let change = self.health.autopilot(self.cx, self.machine.members()).next_change();
         let Some(change) = change.filter(|_| !self.changes.is_requesting) else { return };
         if let MemberChange::Promote { id, .. } = &change {
             // If the promotion is refused, the learner must prove itself again.
@@ -201,27 +279,11 @@ impl Replica {
                 tracing::warn!(%cluster, member, peer, %id, "removing a member that stays silent");
             });
         }
-        self.request_change(change);
-    }
-
-    /// Warns if the cluster has another minimum number of voters than the setting of this node.
-    pub(super) fn compare_min_voters(&mut self) {
-        let (voters, setting) = (self.machine.members().min_voters(), self.cx.settings.voters);
-        if std::mem::replace(&mut self.health.compared_voters, voters) != voters
-            && ![0, setting].contains(&voters)
-            && self.cx.settings.autopilot
-        {
-            self.cx.report(move |cluster, member| {
-                tracing::warn!(
-                    %cluster, member, voters, setting,
-                    "ignored the setting voters: set_voters changes the value of the cluster"
-                );
-            });
-        }
+        self.changes.request(self.cx, self.writes, &Command::ChangeMembers(Box::new(change)));
     }
 
     /// Starts the clock of new invitations. All members do, so that a new leader continues it.
-    pub(super) fn note_invitations(&mut self) {
+    fn note_invitations(&mut self) {
         // The invitations of a founder never expire, because a late replica cannot ask for another.
         let is_unused = |it: &&Member| it.incarnation.is_none() && it.invited_at.get() > 0;
         let unused = self.machine.members().iter().filter(is_unused);
@@ -232,41 +294,7 @@ impl Replica {
         self.health.invitations = unused.map(seen).collect();
     }
 
-    /// Records how far each member has acknowledged committed entries, if this member leads.
-    pub(super) fn note_acknowledged(&mut self) {
-        if self.cx.is_leader() {
-            for (id, peer) in self.cx.peers.by_id.iter_mut() {
-                peer.acknowledged = peer.acknowledged.max(self.consensus.acknowledged(*id));
-            }
-        }
-    }
-
-    fn progress_report(&self) -> ProgressReport {
-        let (commit, autopilot) = (self.consensus.status().commit, self.autopilot());
-        let progress = |member: &Member| {
-            let peer = self.cx.peers.by_id.get(&member.id)?;
-            let acknowledged = peer.acknowledged.max(self.consensus.acknowledged(member.id));
-            let is_known = acknowledged.0.get() > 0;
-            let is_leader = member.id == self.cx.identity.node;
-            let last_heard = if is_leader { Some(self.cx.now) } else { peer.last_heard };
-            let progress = MemberProgress {
-                acknowledged,
-                lag: is_known.then(|| commit.get().saturating_sub(acknowledged.0.get())),
-                silence: last_heard.map(|at| nanos(self.cx.now.since(at))),
-                promotion_delay: autopilot.promotion_delay(member),
-                absence: if is_leader { 0 } else { nanos(peer.absence) },
-                is_disk_full: if is_leader {
-                    self.disk.is_full()
-                } else {
-                    peer_room(&self.cx, member.id) < DiskRoom::Data
-                },
-            };
-            Some((member.id, progress))
-        };
-        ProgressReport { members: self.machine.members().iter().filter_map(progress).collect() }
-    }
-
-    pub(in crate::replication) fn on_progress(&mut self, from: NodeId, report: ProgressReport) {
+    pub fn on_progress(&mut self, from: NodeId, report: ProgressReport) {
         if self.cx.role.leader != Some(from) {
             return;
         }
@@ -278,54 +306,58 @@ impl Replica {
         }
         let own = report.members.get(&self.cx.identity.node).map(|own| own.acknowledged);
         if own.is_some_and(|(index, term)| !self.consensus.reaches(index, term)) {
-            self.on_outdated();
+            self.admission.end(ReplicaEnd::Outdated);
         }
-        self.health.received = Some((self.cx.now, report));
+        (self.health.received, self.cx.leader_heard_at) = (report, Some(self.cx.now));
     }
+}
 
-    /// Returns the members in the state of this member.
-    pub fn member_list(&self) -> MemberList {
-        let members = self.machine.members();
-        let (measured_at, report) = if self.cx.is_leader() {
-            (self.cx.now, self.progress_report())
-        } else {
-            self.health.received.clone().unwrap_or_default()
-        };
-        let age = self.cx.now.since(measured_at);
-        let info = |member: &Member| {
-            let progress = report.members.get(&member.id);
-            let role = match member.incarnation {
-                _ if !member.learner => MemberRole::Voter,
-                Some(_) => MemberRole::Learner,
-                None => MemberRole::Invited,
-            };
-            let reported = progress.and_then(|it| it.promotion_delay);
-            let promotion_delay = match role {
-                MemberRole::Voter => None,
-                MemberRole::Invited => Some(PromotionDelay::NotStarted),
-                _ if !self.has_contact() => Some(PromotionDelay::Unreachable),
-                // The report may be older than the role.
-                _ if member.stays_learner => reported.or(Some(PromotionDelay::Manual)),
-                _ => reported.or(Some(PromotionDelay::Stabilizing)),
-            };
-            let silence = progress.and_then(|it| it.silence).map(Duration::from_nanos);
-            MemberInfo {
-                id: member.id,
-                name: member.name.clone(),
-                address: member.address.clone(),
-                role,
-                has_final_role: member.has_final_role(),
-                version: Some(member.version.clone()).filter(|version| !version.is_empty()),
-                formats: member.formats,
-                replaces: member.replaces,
-                lag: progress.and_then(|it| it.lag),
-                last_heard: silence.map(|silence| silence.saturating_add(age)),
-                promotion_delay,
-                is_disk_full: progress.is_some_and(|it| it.is_disk_full),
-            }
-        };
-        let (version, leader) = (members.version(), self.cx.role.leader);
-        let min_voters = members.min_voters();
-        MemberList { version, leader, min_voters, members: members.iter().map(info).collect() }
+/// Records how far each member has acknowledged committed entries, if this member leads.
+pub(super) fn note_acknowledged(cx: &mut Context, consensus: &Consensus) {
+    if cx.is_leader() {
+        for (id, peer) in cx.peers.by_id.iter_mut() {
+            peer.acknowledged = peer.acknowledged.max(consensus.acknowledged(*id));
+        }
     }
+}
+
+/// Returns the members with the last measurements of the leader.
+pub fn member_list(cx: &Context, members: &Membership, report: &ProgressReport) -> MemberList {
+    let received_at = cx.leader_heard_at.filter(|_| !cx.is_leader());
+    let age = received_at.map(|at| cx.now.since(at)).unwrap_or_default();
+    let info = |member: &Member| {
+        let progress = report.members.get(&member.id);
+        let role = match member.incarnation {
+            _ if !member.learner => MemberRole::Voter,
+            Some(_) => MemberRole::Learner,
+            None => MemberRole::Invited,
+        };
+        let reported = progress.and_then(|it| it.promotion_delay);
+        let promotion_delay = match role {
+            MemberRole::Voter => None,
+            MemberRole::Invited => Some(PromotionDelay::NotStarted),
+            _ if !cx.has_contact() => Some(PromotionDelay::Unreachable),
+            // The report may be older than the role.
+            _ if member.stays_learner => reported.or(Some(PromotionDelay::Manual)),
+            _ => reported.or(Some(PromotionDelay::Stabilizing)),
+        };
+        let silence = progress.and_then(|it| it.silence).map(Duration::from_nanos);
+        MemberInfo {
+            id: member.id,
+            name: member.name.clone(),
+            address: member.address.clone(),
+            role,
+            has_final_role: member.has_final_role(),
+            version: Some(member.version.clone()).filter(|version| !version.is_empty()),
+            formats: member.formats,
+            replaces: member.replaces,
+            lag: progress.and_then(|it| it.lag),
+            last_heard: silence.map(|silence| silence.saturating_add(age)),
+            promotion_delay,
+            is_disk_full: progress.is_some_and(|it| it.is_disk_full),
+        }
+    };
+    let (version, leader) = (members.version(), cx.role.leader);
+    let min_voters = members.min_voters();
+    MemberList { version, leader, min_voters, members: members.iter().map(info).collect() }
 }

@@ -14,15 +14,19 @@
 //!
 //! All this holds between members. `strangers.rs` describes the hellos of other nodes.
 
-use super::super::Replica;
+use super::super::consensus::Consensus;
 use super::super::envelope::{Envelope, EnvelopeBody};
+use super::super::{Context, NodeState, Replica};
+use super::admission::{Admission, ReplicaEnd};
+use super::changes::ChangeCoordinator;
+use super::health::note_acknowledged;
+use super::strangers::{reject_stranger, verify_sender};
+use super::upgrade::learn_format;
 use crate::codec::impl_encode;
 use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::membership::{ClusterView, fits};
-
-/// For how many election timeouts after a hello its address is used instead of the recorded one.
-const DETOUR_TIMEOUTS: u32 = 3;
+use crate::state_machine::StateMachine;
 
 /// The introduction of a node. The envelope contains its id and its incarnation.
 ///
@@ -95,98 +99,89 @@ impl_encode!(enum Verdict {
     4: Removed { may_return },
 });
 
-impl Replica {
-    pub(super) fn send_due_hellos(&mut self) {
+/// Sends hellos, and handles the hellos of other nodes.
+pub struct HelloHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    consensus: &'a mut Consensus,
+    admission: &'a mut Admission,
+    changes: &'a mut ChangeCoordinator,
+}
+
+impl<'a> HelloHandler<'a> {
+    pub fn new(node: &'a mut NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, .. } = node;
+        let Replica { consensus, admission, changes, .. } = replica;
+        Self { cx, machine, consensus, admission, changes }
+    }
+
+    pub fn tick(&mut self) {
         let settings = &self.cx.settings;
         // A member that has left the configuration learns from a reply when it may stop.
         let is_leaving = !self.machine.conf().contains(self.cx.identity.node);
         let is_urgent = is_leaving || !self.admission.is_admitted();
         let interval = if is_urgent { settings.retry_interval() } else { settings.election };
-        if self.cx.now.since(self.admission.last_hello_at) < interval || !self.admission.is_member()
-        {
+        if self.cx.now.since(self.admission.last_hello_at) < interval {
             return;
         }
-        if is_urgent || !self.has_contact() {
+        if is_urgent || !self.cx.has_contact() {
             return self.greet_all();
         }
         for id in self.cx.peers.others() {
             if self.cx.peers.is_lost(id) {
                 self.admission.last_hello_at = self.cx.now;
-                self.greet(id);
+                greet(self.cx, self.consensus, id);
             }
         }
     }
 
-    pub(super) fn greet_all(&mut self) {
+    pub fn greet_all(&mut self) {
         self.admission.last_hello_at = self.cx.now;
-        self.cx.peers.others().into_iter().for_each(|id| self.greet(id));
+        self.cx.peers.others().into_iter().for_each(|id| greet(self.cx, self.consensus, id));
     }
 
-    pub(super) fn greet(&mut self, to: NodeId) {
-        self.send_hello(to, true, None);
-    }
-
-    fn send_hello(&mut self, to: NodeId, wants_reply: bool, reply: Option<HelloReply>) {
-        let (settings, admission) = (&self.cx.settings, &self.admission);
-        let claimed = settings.address.as_ref().filter(|_| !admission.is_announced());
-        // The address of another member may lead to the one on trial. Its reply must not count.
-        let is_beside_trial = self.cx.peers.trial.as_ref().is_some_and(|(tried, _)| *tried != to);
-        let hello = Hello {
-            name: settings.name.clone(),
-            address: self.own_address().to_owned(),
-            claims_address: claimed.is_some(),
-            boot: self.cx.identity.boot,
-            round: if is_beside_trial { 0 } else { admission.round },
-            has_state: self.has_state(),
-            format: self.cx.format,
-            formats: settings.formats,
-            wants_reply,
-            view: self.cx.peers.view_for(to),
-            reply,
-        };
-        self.cx.send(to, &EnvelopeBody::Hello(Box::new(hello)));
-    }
-
-    pub(in crate::replication) fn on_hello(&mut self, envelope: &Envelope, mut hello: Hello) {
-        if !self.admission.is_member() {
-            return;
-        }
+    pub fn on_hello(&mut self, envelope: &Envelope, mut hello: Hello) {
         let (from, incarnation) = (envelope.from, envelope.from_incarnation);
         let reply = hello.reply.take();
         let is_reply = reply.is_some();
         let own = (self.cx.identity.node, self.cx.identity.boot);
         let reply = reply.filter(|reply| (envelope.to, reply.boot) == own);
-        let is_verified = self.verify_sender(from, &hello, reply.is_some());
+        let is_verified =
+            verify_sender(self.cx, self.machine.members(), from, &hello, reply.is_some());
         let reply = reply.filter(|_| is_verified);
         if incarnation == Incarnation::default() {
             let rejection = reply.filter(|reply| reply.verdict.is_rejection());
             rejection.into_iter().for_each(|it| self.on_reply(from, &it));
             return;
         }
-        let is_genuine = is_verified || self.is_genuine_offer(&hello.view);
+        let is_genuine = is_verified || self.cx.peers.is_genuine_offer(&hello.view);
         let bound = self.cx.peers.by_id.get(&from).and_then(|peer| peer.incarnation);
         if bound.is_some_and(|bound| bound != incarnation) {
             // A directory is bound to its id before it is created, so the sender is no member.
-            self.dropped.identity += 1;
+            self.cx.counters.dropped.identity += 1;
             return;
         }
         if is_genuine && self.is_overtaken_by(&hello) {
-            self.on_outdated();
+            self.admission.end(ReplicaEnd::Outdated);
         } else if is_genuine {
             self.learn_from(from, &hello);
             // A stranger must not halt this node.
-            if is_verified {
-                self.learn_format(from, &hello);
-            }
-            if let Some(reply) = reply.filter(|_| self.admission.is_member()) {
+            if is_verified && let Err(error) = learn_format(self.cx, from, &hello) {
+                self.admission.end(ReplicaEnd::Unsupported(error));
+            } else if let Some(reply) = reply {
                 self.on_reply(from, &reply);
             }
         }
-        if hello.wants_reply && self.admission.is_member() {
+        if hello.wants_reply && !self.admission.has_ended() {
             // Ask back at once, so that two nodes that start together need no second interval.
             let asks_back = !is_reply && !self.admission.is_admitted();
             self.reply(from, &hello, is_verified, asks_back);
         }
+    }
+
+    fn on_reply(&mut self, from: NodeId, reply: &HelloReply) {
+        self.changes.on_reply(from, reply.round);
+        self.admission.on_verdict(self.cx, self.consensus, from, &reply.verdict);
     }
 
     fn reply(&mut self, from: NodeId, hello: &Hello, is_verified: bool, asks_back: bool) {
@@ -195,16 +190,18 @@ impl Replica {
         if !is_verified {
             // If the view of the stranger has made it a member, its next hello is verified.
             if verdict.is_rejection() && !self.cx.peers.is_member(from) {
-                self.reject_stranger(from, hello, HelloReply { boot, round, verdict });
+                let reply = HelloReply { boot, round, verdict };
+                reject_stranger(self.cx, self.machine.members(), from, hello, reply);
             }
             return;
         }
         // The rejection must reach a node at another address, but a stray node must not divert the
         // messages of a running member.
-        if verdict == Verdict::Outdated && !self.is_responding(from) {
-            self.set_detour(from, Some(&hello.address));
+        if verdict == Verdict::Outdated && !self.cx.is_responding(from) {
+            self.cx.set_detour(from, Some(&hello.address));
         }
-        self.send_hello(from, asks_back, Some(HelloReply { boot, round, verdict }));
+        let reply = Some(HelloReply { boot, round, verdict });
+        send_hello(self.cx, self.consensus, from, asks_back, reply);
     }
 
     /// Returns whether this member leads alone, but its cluster has grown without it.
@@ -224,28 +221,14 @@ impl Replica {
     fn learn_from(&mut self, from: NodeId, hello: &Hello) {
         // A member that hears its leader learns of all changes from it. Another member may have
         // adopted the view of a removed one.
-        if self.cx.role.leader == Some(from) || !self.has_contact() {
+        if self.cx.role.leader == Some(from) || !self.cx.has_contact() {
             self.cx.peers.adopt(&hello.view);
         }
-        self.on_members_changed();
+        self.cx.update_peers(self.machine.members());
         let announced = self.machine.members().get(from).map(|it| it.boot).unwrap_or_default();
         if !hello.boot.contradicts(announced) {
             let is_moving = hello.claims_address && hello.boot != announced;
-            self.set_detour(from, is_moving.then_some(&hello.address));
-        }
-    }
-
-    /// Sends the messages for a member to another address for a while, or to its own again.
-    ///
-    /// A member that moves repeats its hellos until the log has its address. If it stops before,
-    /// the detour expires.
-    pub(super) fn set_detour(&mut self, id: NodeId, address: Option<&String>) {
-        let until = self.cx.now.after(self.cx.settings.election * DETOUR_TIMEOUTS);
-        if self.cx.peers.is_member(id)
-            && let Some(peer) = self.cx.peers.by_id.get_mut(&id)
-        {
-            peer.detour = address.filter(|it| **it != peer.address).map(|it| (until, it.clone()));
-            self.cx.publish_peers();
+            self.cx.set_detour(from, is_moving.then_some(&hello.address));
         }
     }
 
@@ -255,7 +238,7 @@ impl Replica {
             return Verdict::Removed { may_return: members.may_return(id) };
         }
         let is_outdated = members.get(id).is_some_and(|it| hello.boot.contradicts(it.boot));
-        self.note_acknowledged();
+        note_acknowledged(self.cx, self.consensus);
         match self.cx.peers.by_id.get(&id).filter(|peer| peer.incarnation.is_some()) {
             None => Verdict::Unknown,
             Some(_) if is_outdated => Verdict::Outdated,
@@ -265,4 +248,36 @@ impl Replica {
             },
         }
     }
+}
+
+/// Sends a hello that asks for a reply.
+pub(super) fn greet(cx: &mut Context, consensus: &Consensus, to: NodeId) {
+    send_hello(cx, consensus, to, true, None);
+}
+
+fn send_hello(
+    cx: &mut Context,
+    consensus: &Consensus,
+    to: NodeId,
+    wants_reply: bool,
+    reply: Option<HelloReply>,
+) {
+    let settings = &cx.settings;
+    let claimed = settings.address.as_ref().filter(|_| !cx.is_announced);
+    // The address of another member may lead to the one on trial. Its reply must not count.
+    let is_beside_trial = cx.peers.trial.as_ref().is_some_and(|(tried, _)| *tried != to);
+    let hello = Hello {
+        name: settings.name.clone(),
+        address: cx.own_address().to_owned(),
+        claims_address: claimed.is_some(),
+        boot: cx.identity.boot,
+        round: if is_beside_trial { 0 } else { cx.peers.trial_count },
+        has_state: consensus.has_state(),
+        format: cx.format,
+        formats: settings.formats,
+        wants_reply,
+        view: cx.peers.view_for(to),
+        reply,
+    };
+    cx.send(to, &EnvelopeBody::Hello(Box::new(hello)));
 }

@@ -176,7 +176,7 @@ impl SearchMessage {
 /// Returns the proof that the member `id` was removed.
 ///
 /// Only a node that knows `secret` can compute or check the proof, and it holds for no other id.
-pub(super) fn removal_proof(secret: u64, id: NodeId, may_return: bool) -> u64 {
+pub fn removal_proof(secret: u64, id: NodeId, may_return: bool) -> u64 {
     hash(&[secret, id.get(), may_return.into()], "removed")
 }
 
@@ -191,12 +191,12 @@ pub(super) fn hash(numbers: &[u64], text: &str) -> u64 {
 
 impl NodeReport {
     /// Returns whether the sender has data, and knows the cluster of that data.
-    pub(super) fn knows_cluster(&self) -> bool {
+    pub fn knows_cluster(&self) -> bool {
         !self.is_empty && self.cluster.get() != 0
     }
 
     /// Returns whether the sender may be in one cluster with a node that has `token`.
-    pub(super) fn accepts(&self, token: &str) -> bool {
+    pub fn accepts(&self, token: &str) -> bool {
         self.token == token || [&*self.token, token].contains(&ANY_TOKEN)
     }
 

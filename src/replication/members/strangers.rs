@@ -14,67 +14,71 @@
 //! id, or the reverse. The second lets a member return after all others were replaced. Each removal
 //! creates a secret that the removed member never receives, so a former member proves nothing.
 //!
-//! Probes are separate from this (`joining.rs`). With the autopilot, they let any node that the
-//! transport authenticates become a member.
+//! Probes are separate from this (`lifecycle/joining.rs`). With the autopilot, they let any node
+//! that the transport authenticates become a member.
 
-use super::super::Replica;
+use super::super::context::Context;
 use super::super::envelope::EnvelopeBody;
 use super::hello::{Hello, HelloReply};
 use crate::ids::NodeId;
-use crate::membership::ClusterView;
+use crate::state_machine::Membership;
 use crate::transport::Peer;
 
-impl Replica {
-    /// Returns whether the sender of a hello is a member, or has the name and address of one.
-    ///
-    /// If a stranger claims the latter, this asks the transport to verify its later hellos.
-    /// `knows_boot` is true if the hello names this node's boot id, which it sends only to members.
-    pub(super) fn verify_sender(&mut self, from: NodeId, hello: &Hello, knows_boot: bool) -> bool {
-        let peers = &self.cx.peers;
-        if peers.is_member(from) {
-            return true;
-        }
-        if !peers.has_member_at(&hello.name, &hello.address) {
-            return false;
-        }
-        if knows_boot || self.may_list(from) {
-            self.list_stranger(from, hello);
-        }
-        let peers = &self.cx.peers;
-        let listed = peers.by_id.get(&from);
-        listed.is_some_and(|it| it.is_at(&hello.name, &hello.address)) && peers.is_verified(from)
+/// Returns whether the sender of a hello is a member, or has the name and address of one.
+///
+/// If a stranger claims the latter, this asks the transport to verify its later hellos.
+/// `knows_boot` is true if the hello names this node's boot id, which it sends only to members.
+pub(super) fn verify_sender(
+    cx: &mut Context,
+    members: &Membership,
+    from: NodeId,
+    hello: &Hello,
+    knows_boot: bool,
+) -> bool {
+    let peers = &cx.peers;
+    if peers.is_member(from) {
+        return true;
     }
+    if !peers.has_member_at(&hello.name, &hello.address) {
+        return false;
+    }
+    if knows_boot || may_list(cx, members, from) {
+        list_stranger(cx, from, hello);
+    }
+    let peers = &cx.peers;
+    let listed = peers.by_id.get(&from);
+    listed.is_some_and(|it| it.is_at(&hello.name, &hello.address)) && peers.is_verified(from)
+}
 
-    /// Returns whether the view from a stranger is a later view of this cluster.
-    pub(super) fn is_genuine_offer(&self, offered: &ClusterView) -> bool {
-        self.cx.peers.view.secrets.last().is_some_and(|secret| offered.secrets.contains(secret))
+/// Tells a stranger why it is rejected, and nothing about the cluster or this node.
+pub(super) fn reject_stranger(
+    cx: &mut Context,
+    members: &Membership,
+    to: NodeId,
+    hello: &Hello,
+    reply: HelloReply,
+) {
+    if may_list(cx, members, to) {
+        list_stranger(cx, to, hello);
     }
+    let rejection = Hello {
+        name: cx.settings.name.clone(),
+        address: cx.recorded_address.clone(),
+        reply: Some(reply),
+        ..Hello::default()
+    };
+    cx.send_anonymously(to, &EnvelopeBody::Hello(Box::new(rejection)));
+}
 
-    /// Tells a stranger why it is rejected, and nothing about the cluster or this node.
-    pub(super) fn reject_stranger(&mut self, to: NodeId, hello: &Hello, reply: HelloReply) {
-        if self.may_list(to) {
-            self.list_stranger(to, hello);
-        }
-        let rejection = Hello {
-            name: self.cx.settings.name.clone(),
-            address: self.admission.address.clone(),
-            reply: Some(reply),
-            ..Hello::default()
-        };
-        self.cx.send_anonymously(to, &EnvelopeBody::Hello(Box::new(rejection)));
-    }
+/// Returns false if the id may belong to a member that has joined while this one was down.
+///
+/// The transport would reject that member while the id is listed with the name of a stranger.
+fn may_list(cx: &Context, members: &Membership, id: NodeId) -> bool {
+    members.is_empty() || members.is_removed(id) || cx.has_contact()
+}
 
-    /// Returns false if the id may belong to a member that has joined while this one was down.
-    ///
-    /// The transport would reject that member while the id is listed with the name of a stranger.
-    fn may_list(&self, id: NodeId) -> bool {
-        let members = self.machine.members();
-        members.is_empty() || members.is_removed(id) || self.has_contact()
-    }
-
-    fn list_stranger(&mut self, id: NodeId, hello: &Hello) {
-        let forget_at = self.cx.now.after(self.cx.settings.stall_timeout());
-        self.cx.peers.add_stranger(Peer::new(id, &hello.name, &hello.address), forget_at);
-        self.cx.publish_peers();
-    }
+fn list_stranger(cx: &mut Context, id: NodeId, hello: &Hello) {
+    let forget_at = cx.now.after(cx.settings.stall_timeout());
+    cx.peers.add_stranger(Peer::new(id, &hello.name, &hello.address), forget_at);
+    cx.publish_peers();
 }

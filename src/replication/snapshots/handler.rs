@@ -1,27 +1,51 @@
 //! Passes the reports of the disk about snapshots to the components that they concern.
 
-use crate::error::Result;
-use crate::replication::Replica;
-use crate::replication::inbound::ReplicaMessage;
+use super::Snapshots;
+use crate::ids::NodeId;
+use crate::replication::apply::ApplyQueue;
+use crate::replication::consensus::{Consensus, Message};
+use crate::replication::disk::DiskState;
 use crate::replication::io::{Input, Output};
+use crate::replication::leadership::resign;
+use crate::replication::value_reads::ValueReads;
+use crate::replication::{Context, NodeState, Replica};
+use crate::state_machine::StateMachine;
 
 /// Entries of this size may wait for values before the member takes no more.
 const MAX_WAITING_BYTES: u64 = 64 << 20;
 
-impl Replica {
-    pub(in crate::replication) fn handle_snapshot_input(&mut self, input: Input) -> Result<()> {
+/// Continues the snapshots, and keeps room for them on the disk.
+pub struct SnapshotHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a mut StateMachine,
+    disk: &'a mut DiskState,
+    values: &'a ValueReads,
+    consensus: &'a mut Consensus,
+    snapshots: &'a mut Snapshots,
+    apply_queue: &'a ApplyQueue,
+}
+
+impl<'a> SnapshotHandler<'a> {
+    pub fn new(node: &'a mut NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, disk, values, .. } = node;
+        let Replica { consensus, snapshots, apply_queue, .. } = replica;
+        Self { cx, machine, disk, values, consensus, snapshots, apply_queue }
+    }
+
+    /// Handles a report. Returns the Raft message of a received snapshot that is complete.
+    pub fn on_report(&mut self, input: Input) -> Option<(NodeId, Message)> {
         let Self { cx, snapshots, machine, .. } = self;
         match input {
             Input::SnapshotFailed { received, reason } => {
                 snapshots.on_failed(cx, received, reason);
                 // A follower waits for this snapshot, and another leader may be able to write it.
                 if received.is_none() && snapshots.is_requested {
-                    self.leadership_handler().hand_over();
+                    resign(cx, machine, self.consensus);
                 }
             }
             Input::SnapshotTaken { file, files, oldest_retained } => {
                 machine.set_files(files);
-                snapshots.on_taken(cx, &mut self.consensus, file);
+                snapshots.on_taken(cx, self.consensus, file);
                 cx.push(Output::ReleaseLog(oldest_retained));
                 cx.push(Output::RemoveUnused);
             }
@@ -39,30 +63,20 @@ impl Replica {
                 snapshots.on_records_wanted(cx, hash, positions);
             }
             Input::StageReady { hash, file, machine } => {
-                if let Some((from, message)) = snapshots.on_stage_ready(hash, file, *machine)
-                    && self.admission.is_admitted()
-                    && let Some(ReplicaMessage::EntriesLost) =
-                        self.envelope_handler().step(from, message)?
-                {
-                    self.on_outdated();
-                }
+                return snapshots.on_stage_ready(hash, file, *machine);
             }
             Input::StageFailed { hash, reason } => snapshots.on_stage_failed(cx, hash, reason),
             other => unreachable!("not a report about a snapshot: {other:?}"),
         }
-        Ok(())
+        None
     }
 
-    /// Scrubs, repairs and shrinks the history files, and limits the backlog. Runs once per tick.
-    pub(in crate::replication) fn tend_files(&mut self) {
-        self.collect_damage();
-        self.advance_repair();
-        let is_own = self.snapshots.saved.is_some() && self.has_own_state();
-        let Self { cx, snapshots, values, repair, disk, .. } = self;
+    /// Shrinks the history files, and limits the backlog. Runs once per tick.
+    pub fn tick(&mut self) {
+        let is_own = self.snapshots.has_own_files(self.cx, self.machine);
+        let Self { cx, snapshots, values, disk, .. } = self;
         let mvcc = self.machine.mvcc();
-        values.resume(repair.ended());
         if is_own {
-            repair.scrub_if_due(cx, mvcc);
             snapshots.check_freed(cx, mvcc);
         }
         let is_apply_overdue = values.entry.is_some_and(|(_, since)| {
@@ -75,8 +89,8 @@ impl Replica {
     }
 
     /// Keeps room on the disk for the next snapshot. Runs once per tick, and after a measurement.
-    pub(in crate::replication) fn check_space(&mut self) {
-        let is_own = self.snapshots.saved.is_some() && self.has_own_state();
+    pub fn check_space(&mut self) {
+        let is_own = self.snapshots.has_own_files(self.cx, self.machine);
         let Self { cx, snapshots, disk, machine, .. } = self;
         let (mvcc, was_full) = (machine.mvcc(), disk.is_full());
         disk.set_needed(cx, if is_own { snapshots.next_bytes(mvcc) } else { 0 }, snapshots.index());
@@ -85,6 +99,13 @@ impl Replica {
         }
         if disk.is_full() != was_full {
             self.report_disk();
+        }
+    }
+
+    /// Reports full disks, and transfers the leadership if only this leader has no room.
+    pub fn report_disk(&mut self) {
+        if self.disk.report(self.cx, &self.machine.conf().voters) {
+            resign(self.cx, self.machine, self.consensus);
         }
     }
 }

@@ -29,6 +29,7 @@ mod records;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use self::handler::SnapshotHandler;
 use self::incoming::IncomingTransfer;
 #[cfg(any(test, feature = "internals"))]
 pub use self::incoming::MAX_PENDING_CHUNKS;
@@ -138,6 +139,11 @@ impl Snapshots {
     /// Returns the index of the newest snapshot. Without one, this is the start of the log.
     pub fn index(&self) -> Index {
         self.saved.as_ref().map_or(Index::new(1), |saved| saved.metadata.index)
+    }
+
+    /// Returns whether the history files of a state belong to this member, and not to a former one.
+    pub fn has_own_files(&self, cx: &Context, machine: &StateMachine) -> bool {
+        self.saved.is_some() && cx.owns(machine)
     }
 
     /// Returns whether no snapshot can be taken now.

@@ -22,10 +22,13 @@ use std::collections::VecDeque;
 
 pub use self::comparison::HashReport;
 use self::comparison::{HashComparison, is_majority};
-use super::Replica;
+use super::consensus::Consensus;
 use super::context::Context;
+use super::disk::DiskState;
 use super::envelope::EnvelopeBody;
-use super::retention::Retention;
+use super::leadership::resign;
+use super::members::{Admission, ReplicaEnd};
+use super::{NodeState, Replica};
 use crate::entry::LogPosition;
 use crate::ids::{Index, NodeId};
 use crate::state_machine::{Command, StateMachine};
@@ -52,13 +55,9 @@ pub struct StateChecks {
     /// The voters that differed and that were missing in the last check, so each is logged once.
     logged: (Vec<NodeId>, Vec<NodeId>),
     /// Whether a voter had another hash, and no majority has confirmed this member since.
-    has_alarm: bool,
-    /// Whether the state in memory is known to be wrong. Only a snapshot ends that.
-    pub is_diverged: bool,
+    pub has_alarm: bool,
     /// The last check in which all voters had the hash of this member.
     pub passed: Index,
-    /// The number of checks that have ended without the hash of some voter.
-    pub incomplete: u64,
 }
 
 /// A check that waits for the hashes of other members.
@@ -81,20 +80,17 @@ impl StateChecks {
             waiting: VecMap::new(),
             logged: Default::default(),
             has_alarm: false,
-            is_diverged: false,
             passed: Index::default(),
-            incomplete: 0,
         }
     }
 
-    /// Forgets the checks of the former member, whose log may be that of another cluster.
-    pub fn restart(&mut self) {
-        let Self { is_diverged, incomplete, next_at, .. } = *self;
-        *self = Self { is_diverged, incomplete, ..Self::new(next_at) };
+    /// Ends the check of a state that a snapshot has replaced.
+    pub fn on_state_replaced(&mut self) {
+        self.running = None;
     }
 
     /// Starts a check after its entry was applied.
-    pub fn on_applied(&mut self, cx: &Context, machine: &StateMachine) {
+    pub fn on_applied(&mut self, cx: &mut Context, machine: &StateMachine) {
         let (index, term) = machine.applied();
         let own = HashReport::new(LogPosition { index, term }, machine.fingerprint());
         if self.own.len() == KEPT_HASHES {
@@ -112,11 +108,6 @@ impl StateChecks {
         let comparison = HashComparison::new(cx.identity.node, own, machine.conf().clone());
         let running = RunningCheck { comparison, asked_at: None, retry_at: cx.now };
         self.running = is_enabled(cx).then_some(running);
-    }
-
-    /// Returns whether the state of this member is wrong, or may be.
-    pub fn has_alarm(&self) -> bool {
-        self.has_alarm || self.is_diverged
     }
 
     fn is_disputed(&self) -> bool {
@@ -141,7 +132,7 @@ impl StateChecks {
     }
 
     /// Draws the conclusions from the hashes so far. Returns whether this member has diverged.
-    fn evaluate(&mut self, cx: &Context) -> bool {
+    fn evaluate(&mut self, cx: &mut Context) -> bool {
         let Some(RunningCheck { comparison, .. }) = &self.running else { return false };
         if comparison.is_outvoted() {
             let (index, peers) = (comparison.own.index, names(cx, &comparison.differing()));
@@ -169,7 +160,7 @@ impl StateChecks {
     }
 
     /// Ends the running check, and reports its result.
-    fn finish(&mut self, cx: &Context) {
+    fn finish(&mut self, cx: &mut Context) {
         let Some(RunningCheck { comparison, .. }) = self.running.take() else { return };
         let index = comparison.own.index;
         let (differing, mut missing) = (comparison.differing(), comparison.missing());
@@ -178,7 +169,7 @@ impl StateChecks {
         }
         // A member that was replaced meanwhile needs no attention.
         missing.retain(|id| cx.peers.is_member(*id));
-        self.incomplete += u64::from(!missing.is_empty());
+        cx.counters.incomplete_checks += u64::from(!missing.is_empty());
         let peers = names(cx, &differing);
         if comparison.is_disputed() {
             if !std::mem::replace(&mut self.has_alarm, true) {
@@ -210,9 +201,25 @@ impl StateChecks {
     }
 }
 
-impl Replica {
+/// Runs the state checks, and ends the replica if its state has diverged.
+pub struct StateCheckHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    disk: &'a DiskState,
+    consensus: &'a mut Consensus,
+    checks: &'a mut StateChecks,
+    admission: &'a mut Admission,
+}
+
+impl<'a> StateCheckHandler<'a> {
+    pub fn new(node: &'a mut NodeState, replica: &'a mut Replica) -> Self {
+        let NodeState { cx, machine, disk, .. } = node;
+        let Replica { consensus, checks, admission, .. } = replica;
+        Self { cx, machine, disk, consensus, checks, admission }
+    }
+
     /// Proposes a check if one is due, and continues the running one. Runs once per tick.
-    pub(super) fn advance_state_check(&mut self) {
+    pub fn tick(&mut self) {
         if !self.admission.is_admitted() {
             return;
         }
@@ -230,28 +237,26 @@ impl Replica {
             checks.proposed = self.consensus.last_index();
         }
         checks.ask(cx);
-        self.evaluate_state_check();
+        self.evaluate();
     }
 
     /// Handles the hash of another member.
-    pub(super) fn on_hash(&mut self, from: NodeId, report: &HashReport, wants_reply: bool) {
+    pub fn on_hash(&mut self, from: NodeId, report: &HashReport, wants_reply: bool) {
         let own = self.checks.own.iter().find(|own| own.is_comparable(report));
         if let Some(&report) = own.filter(|_| wants_reply) {
             self.cx.send(from, &EnvelopeBody::Hash { report, wants_reply: false });
         }
         if let Some(running) = &mut self.checks.running {
             running.comparison.add(from, report);
-            self.evaluate_state_check();
+            self.evaluate();
         }
     }
 
-    fn evaluate_state_check(&mut self) {
-        if self.checks.evaluate(&self.cx) {
+    fn evaluate(&mut self) {
+        if self.checks.evaluate(self.cx) {
             // This only saves the others an election timeout.
-            if self.cx.is_leader() {
-                self.leadership_handler().hand_over();
-            }
-            self.on_diverged();
+            resign(self.cx, self.machine, self.consensus);
+            self.admission.end(ReplicaEnd::Diverged);
         }
     }
 
@@ -259,9 +264,9 @@ impl Replica {
     ///
     /// The snapshot waits for a check for at most an election timeout, and only if the other voters
     /// can complete one: the quorum may depend on the receiver.
-    pub(super) fn may_send_snapshot(&mut self, to: NodeId, index: Index) -> bool {
+    pub fn may_send_snapshot(&mut self, to: NodeId, index: Index) -> bool {
         let Self { cx, checks, .. } = self;
-        if checks.is_diverged || checks.is_disputed() {
+        if !self.admission.is_admitted() || checks.is_disputed() {
             return false;
         }
         let is_witness = |id| id != to && !cx.peers.is_lost(id);
@@ -278,28 +283,6 @@ impl Replica {
         }
         checks.waiting.remove(&to);
         true
-    }
-
-    /// Rejects all reads of the state in memory, and ends its watchers.
-    pub(super) fn stop_serving(&mut self) {
-        self.checks.is_diverged = true;
-        self.watch_hub.set_diverged(true);
-    }
-
-    /// Ends what concerns the state that a snapshot has replaced, and serves the new one.
-    pub(super) fn on_checked_state_replaced(&mut self) {
-        self.checks.running = None;
-        if std::mem::take(&mut self.checks.is_diverged) {
-            // The revisions of the wrong state may be higher than those of the new one.
-            self.retention = Retention::new(self.cx.settings.retention);
-            self.watch_hub.set_diverged(false);
-        }
-    }
-
-    /// Puts a key on this member only, as a bug would.
-    #[cfg(any(test, feature = "internals"))]
-    pub fn corrupt_state(&mut self, key: &[u8], value: &[u8]) {
-        self.machine.corrupt(key, value);
     }
 }
 

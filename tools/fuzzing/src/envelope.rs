@@ -18,7 +18,7 @@ use super::input::CaseReader;
 use super::members::{VOTERS, address, frame};
 use super::search;
 use quorate::internals::{
-    Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, RaftRole, Replica,
+    Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, NodeCore, RaftRole,
 };
 use quorate::{Error, Incarnation, NodeId, Term};
 
@@ -87,7 +87,7 @@ fn check_follower(kind: u8, sender: u8, body: &[u8]) {
             assert!(why.contains("has lost its data") || why.contains("have diverged"), "{why}");
             return;
         }
-        let status = members.inspect(0, Replica::status).unwrap();
+        let status = members.inspect(0, NodeCore::status).unwrap();
         assert_eq!(status.role, RaftRole::Follower, "one envelope changed the role");
         let allowed_terms = term..=Term::new(term.get() + MAX_TERM_INCREASE);
         assert!(
@@ -102,7 +102,7 @@ fn check_follower(kind: u8, sender: u8, body: &[u8]) {
         members.tick(0);
         members.sync(0);
     }
-    let status = members.inspect(0, Replica::status).unwrap();
+    let status = members.inspect(0, NodeCore::status).unwrap();
     assert!(status.term >= term);
 }
 

@@ -1,7 +1,7 @@
 //! Checks that no data structure of a member grows without limit.
 //!
 //! A setting or a constant limits every collection of pending, running or cached items in a member.
-//! Members report the current size and the limit of each collection ([`Replica::inspector`],
+//! Members report the current size and the limit of each collection ([`NodeCore::inspector`],
 //! [`Driver::sizes`]), and this checker compares them. A collection that grows without limit stays
 //! large, so a periodic check is enough.
 //!
@@ -22,7 +22,7 @@
 use std::collections::BTreeMap;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::{BoundedSize, Driver, Mailbox, Replica, RetainedLog};
+use quorate::internals::{BoundedSize, Driver, Mailbox, NodeCore, RetainedLog};
 use quorate::{Index, NodeId};
 
 /// The number of event-loop iterations between two checks of a member.
@@ -50,21 +50,20 @@ struct BoundsState {
 }
 
 impl BoundsChecker {
-    fn on_iteration(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
+    fn on_iteration(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
         let member = self.members.entry(node).or_default();
-        let retained = replica.inspector().retained_log();
-        member.was_sending |= retained.outgoing_transfers > 0;
+        let retained = core.inspector().retained_log();
+        member.was_sending |= retained.is_some_and(|it| it.outgoing_transfers > 0);
         if let Some(countdown) = member.countdown.checked_sub(1) {
             member.countdown = countdown;
             return Ok(());
         }
         member.countdown = CHECK_INTERVAL - 1;
-        // Skip a node that is healing, because it takes no snapshots of its old state.
-        if replica.inspector().is_member() {
+        if let Some(retained) = retained {
             member.check_retained_log(node, &retained)?;
         }
         self.sizes.clear();
-        replica.inspector().sizes(&mut self.sizes);
+        core.sizes(&mut self.sizes);
         check_limits(node, &self.sizes)
     }
 }
@@ -121,7 +120,7 @@ impl Checker for BoundsChecker {
                 self.members.remove(node);
                 Ok(())
             }
-            MemberEvent::Iterated { node, replica } => self.on_iteration(*node, replica),
+            MemberEvent::Iterated { node, core } => self.on_iteration(*node, core),
             _ => Ok(()),
         }
     }
@@ -132,10 +131,10 @@ impl Checker for BoundsChecker {
         check_limits(node, &self.sizes)
     }
 
-    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckOutcome {
-        for (node, replica) in members {
+    fn end(&mut self, members: &[(NodeId, &NodeCore)]) -> CheckOutcome {
+        for (node, core) in members {
             self.members.entry(*node).or_default().countdown = 0;
-            self.on_iteration(*node, replica)?;
+            self.on_iteration(*node, core)?;
         }
         Ok(())
     }

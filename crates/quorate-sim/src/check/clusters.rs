@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::Replica;
+use quorate::internals::NodeCore;
 use quorate::{ClusterId, Error, NodeId};
 
 /// Passes the events of each machine to the checker of its current cluster.
@@ -30,14 +30,14 @@ impl<C: Checker + Default> Checker for PerCluster<C> {
 
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
         let checker = match *event {
-            MemberEvent::Opened { replica, .. } | MemberEvent::Iterated { replica, .. }
-                if replica.address().cluster == ClusterId::default() =>
+            MemberEvent::Opened { core, .. } | MemberEvent::Iterated { core, .. }
+                if core.address().cluster == ClusterId::default() =>
             {
                 None
             }
-            MemberEvent::Opened { node, replica } | MemberEvent::Created { node, replica } => {
-                self.machines.insert(node, replica.address().cluster);
-                Some(self.checkers.entry(replica.address().cluster).or_default())
+            MemberEvent::Opened { node, core } | MemberEvent::Created { node, core } => {
+                self.machines.insert(node, core.address().cluster);
+                Some(self.checkers.entry(core.address().cluster).or_default())
             }
             MemberEvent::Iterated { node, .. }
             | MemberEvent::Creating { node, .. }
@@ -59,10 +59,10 @@ impl<C: Checker + Default> Checker for PerCluster<C> {
         self.checker_of(node).map_or(Ok(()), |checker| checker.on_retired(node, error))
     }
 
-    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckOutcome {
+    fn end(&mut self, members: &[(NodeId, &NodeCore)]) -> CheckOutcome {
         self.checkers.iter_mut().try_for_each(|(cluster, checker)| {
             let mut own = members.to_vec();
-            own.retain(|(_, replica)| replica.address().cluster == *cluster);
+            own.retain(|(_, core)| core.address().cluster == *cluster);
             if own.is_empty() { Ok(()) } else { checker.end(&own) }
         })
     }

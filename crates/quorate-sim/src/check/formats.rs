@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::node::SimNode;
 use quorate::internals::{
-    Command, CommandResponse, EntryKind, Member, Replica, StateMachine, TRIAL_FORMAT,
+    Command, CommandResponse, EntryKind, Member, NodeCore, StateMachine, TRIAL_FORMAT,
     encoded_format, encoded_raise,
 };
 use quorate::{Format, FormatRange, Index, NodeId};
@@ -36,14 +36,12 @@ pub struct FormatChecker {
 }
 
 impl FormatChecker {
-    fn observe(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
-        let (view, format) = (replica.inspect(), replica.machine().format());
+    fn observe(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+        let Some(view) = core.inspect() else { return Ok(()) };
+        let format = core.machine().format();
         self.newest = self.newest.max(format);
         let applied = view.applied.index;
-        if self.risen_at.is_some_and(|at| at <= applied)
-            && format < TRIAL_FORMAT
-            && is_open(replica)
-        {
+        if self.risen_at.is_some_and(|at| at <= applied) && format < TRIAL_FORMAT && is_open(core) {
             return Err(format!(
                 "BST-27: a release has stopped because of a raise, but the state at {applied} has \
                  format {format}"
@@ -95,7 +93,7 @@ impl Checker for FormatChecker {
                 let machine = clocks.nodes.iter().find(|it| it.id == node);
                 self.check_files(machine.expect("the machine exists"))
             }
-            _ => event.replica().map_or(Ok(()), |(node, replica)| self.observe(node, replica)),
+            _ => event.core().map_or(Ok(()), |(node, core)| self.observe(node, core)),
         }
     }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::node::SimNode;
-use quorate::internals::{MemberPlan, OldFiles, Replica};
+use quorate::internals::{MemberPlan, NodeCore, OldFiles};
 use quorate::members::MemberState;
 use quorate::{ClusterId, Error, Incarnation, Index, NodeId, Revision};
 
@@ -50,8 +50,8 @@ struct ObservedDirectory {
 }
 
 impl LifecycleChecker {
-    fn on_opened(&mut self, machine: &SimNode, replica: &Replica) -> CheckOutcome {
-        let cluster = replica.address().cluster;
+    fn on_opened(&mut self, machine: &SimNode, core: &NodeCore) -> CheckOutcome {
+        let cluster = core.address().cluster;
         if cluster != ClusterId::default() && !self.clusters.contains_key(&cluster) {
             if self.has_iterated && !machine.settings.found_if_all_empty {
                 return Err(format!("invariant 10: the cluster {cluster} begins without a call"));
@@ -59,7 +59,7 @@ impl LifecycleChecker {
             self.clusters.insert(cluster, ObservedCluster::default());
         }
         let directory = self.directories.entry(machine.id).or_default();
-        let status = replica.status();
+        let status = core.status();
         if status.state == MemberState::Searching && directory.has_files {
             return Err("invariant 14: a directory with data opens as an empty one".to_owned());
         }
@@ -72,16 +72,16 @@ impl LifecycleChecker {
         Ok(())
     }
 
-    fn observe(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
-        let (own, machine) = (replica.address(), replica.machine());
+    fn observe(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+        let (own, machine) = (core.address(), core.machine());
         let directory = self.directories.entry(node).or_default();
         let cluster = self.clusters.entry(own.cluster).or_default();
-        if !replica.inspector().is_member() {
+        if !core.inspector().is_member() {
             let is_removed = cluster.bound.contains(&(own.node, own.incarnation))
                 && !cluster.current.contains(&own.node);
             let has_cause = directory.is_damaged || directory.is_replaced || is_removed;
-            if !has_cause && replica.status().state == MemberState::Healing {
-                let obstacle = replica.status().obstacle.unwrap_or_default();
+            if !has_cause && core.status().state == MemberState::Healing {
+                let obstacle = core.status().obstacle.unwrap_or_default();
                 return Err(format!("invariant 11: a member with intact data heals: {obstacle}"));
             }
             return Ok(());
@@ -97,7 +97,7 @@ impl LifecycleChecker {
             cluster.bound.extend(members.iter().filter_map(|it| Some((it.id, it.incarnation?))));
             cluster.current = members.iter().map(|member| member.id).collect();
         }
-        cluster.check_opening(replica)
+        cluster.check_opening(core)
     }
 
     fn on_creating(&mut self, node: &SimNode, plan: &MemberPlan, all: &[SimNode]) -> CheckOutcome {
@@ -154,17 +154,17 @@ impl LifecycleChecker {
 
 impl ObservedCluster {
     /// Checks that the cluster opens with a majority of `min_voters`, and before its first write.
-    fn check_opening(&mut self, replica: &Replica) -> CheckOutcome {
+    fn check_opening(&mut self, core: &NodeCore) -> CheckOutcome {
         if self.is_open {
             return Ok(());
         }
-        let machine = replica.machine();
+        let machine = core.machine();
         let (revision, voters) = (machine.mvcc().revision(), machine.conf().voters.len());
         if *self.first_revision.get_or_insert(revision) != revision {
             return Err("invariant 10: a write is applied before the cluster opens".to_owned());
         }
         let min_voters = machine.members().min_voters();
-        self.is_open = is_open(replica);
+        self.is_open = is_open(core);
         if self.is_open && voters <= min_voters / 2 {
             return Err(format!(
                 "invariant 10: the cluster opens with {voters} of {min_voters} voters"
@@ -182,9 +182,9 @@ impl Checker for LifecycleChecker {
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
         let machine = |id| clocks.nodes.iter().find(|it| it.id == id).expect("the machine exists");
         match *event {
-            MemberEvent::Opened { node, replica } => {
-                self.on_opened(machine(node), replica)?;
-                self.observe(node, replica)
+            MemberEvent::Opened { node, core } => {
+                self.on_opened(machine(node), core)?;
+                self.observe(node, core)
             }
             MemberEvent::Creating { node, plan } => {
                 self.on_creating(machine(node), plan, clocks.nodes)
@@ -193,9 +193,9 @@ impl Checker for LifecycleChecker {
                 self.directories.insert(node, ObservedDirectory::default());
                 Ok(())
             }
-            MemberEvent::Iterated { node, replica } => {
+            MemberEvent::Iterated { node, core } => {
                 self.has_iterated = true;
-                self.observe(node, replica)
+                self.observe(node, core)
             }
             MemberEvent::Durable { .. } | MemberEvent::Ended { .. } => Ok(()),
         }

@@ -46,7 +46,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::term_log::{EntryRegistry, TermLog};
 use super::vote::TermAndVote;
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::{ConfState, LogPosition, LogWrite, RaftRole, Replica, ReplicaView};
+use quorate::internals::{ConfState, LogPosition, LogWrite, NodeCore, RaftRole, ReplicaView};
 use quorate::{Incarnation, Index, NodeId, Term};
 
 /// Checks logs, terms, votes and disks. See the module documentation.
@@ -138,13 +138,12 @@ struct SyncedDisk {
 }
 
 impl LogChecker {
-    fn on_opened(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
-        let (id, view) = (replica.address().node, &replica.inspect());
-        let has_no_data = view.last().index.get() == 0 && !replica.inspector().is_member();
-        if has_no_data {
-            // `lifecycle.rs` checks that the node has a reason to open without data.
+    fn on_opened(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+        let (id, Some(view)) = (core.address().node, &core.inspect()) else {
+            // `lifecycle.rs` checks that the node has a reason not to use its data.
             self.on_disk_replaced(node);
-        }
+            return Ok(());
+        };
         let before = self.members.get(&node).filter(|member| !member.disk.removed);
         let damaged = before.is_some_and(|member| member.disk.damaged);
         let (base, mut installed) = (view.log.base, view.log.base.index);
@@ -166,18 +165,17 @@ impl LogChecker {
             (TermLog::of(view), TermAndVote::written(&view.log.written_hard_state));
         let mut member = MemberLog::new(id, view, log, stored_vote);
         (member.commit, member.disk.installed) = (view.log.commit, installed);
-        // After a read error that has passed, the next boot finds the old member again.
-        (member.disk.damaged, member.disk.removed) = (damaged, has_no_data);
+        member.disk.damaged = damaged;
         self.add_member(node, member);
         self.record_commits(node, view, base.index)
     }
 
     /// Starts to observe a new member, whose directory contains only its initial state.
-    fn on_created(&mut self, node: NodeId, replica: &Replica) {
-        let view = replica.inspect();
+    fn on_created(&mut self, node: NodeId, core: &NodeCore) {
+        let Some(view) = core.inspect() else { return };
         let stored_vote = TermAndVote { term: view.log.base.term, vote: NodeId::default() };
         let log = TermLog::new(view.log.base);
-        self.add_member(node, MemberLog::new(replica.address().node, &view, log, stored_vote));
+        self.add_member(node, MemberLog::new(core.address().node, &view, log, stored_vote));
     }
 
     fn add_member(&mut self, node: NodeId, member: MemberLog) {
@@ -189,9 +187,9 @@ impl LogChecker {
     }
 
     /// Checks an iteration against Raft's active configuration, which may not be applied yet.
-    fn check_iteration(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
-        let view = replica.inspect();
-        let active = replica.has_unapplied().then(|| replica.inspector().active_conf());
+    fn check_iteration(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+        let Some(view) = core.inspect() else { return Ok(()) };
+        let active = core.has_unapplied().then(|| core.inspector().active_conf());
         self.on_iteration(node, &ReplicaView { conf: active.as_ref().unwrap_or(view.conf), ..view })
     }
 
@@ -513,17 +511,17 @@ impl Checker for LogChecker {
 
     fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
         match event {
-            MemberEvent::Opened { node, replica } => self.on_opened(*node, replica),
+            MemberEvent::Opened { node, core } => self.on_opened(*node, core),
             MemberEvent::Creating { node, .. } => {
                 self.on_disk_replaced(*node);
                 Ok(())
             }
-            MemberEvent::Created { node, replica } => {
-                self.on_created(*node, replica);
+            MemberEvent::Created { node, core } => {
+                self.on_created(*node, core);
                 Ok(())
             }
             MemberEvent::Durable { node, batch } => self.on_durable(*node, batch),
-            MemberEvent::Iterated { node, replica } => self.check_iteration(*node, replica),
+            MemberEvent::Iterated { node, core } => self.check_iteration(*node, core),
             MemberEvent::Ended { .. } => Ok(()),
         }
     }

@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_active};
 use quorate::internals::{
-    ClusterView, Command, ConfState, Entry, EntryKind, LogPosition, LogWrite, Membership, Replica,
+    ClusterView, Command, ConfState, Entry, EntryKind, LogPosition, LogWrite, Membership, NodeCore,
     decode_command,
 };
 use quorate::{Error, Incarnation, Index, NodeId};
@@ -81,32 +81,34 @@ struct ObservedNode {
 }
 
 impl MembersChecker {
-    fn observe(&mut self, node: NodeId, replica: &Replica) -> CheckOutcome {
-        self.record_new_entries(replica)?;
-        let (id, members) = (replica.address().node, replica.machine().members());
+    fn observe(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+        self.record_new_entries(core)?;
+        let (id, members) = (core.address().node, core.machine().members());
         let observed = self.machines.entry(node).or_default();
         observed.id = id;
-        if self.lost.contains(&id) && is_active(replica) {
+        if self.lost.contains(&id) && is_active(core) {
             return Err(format!("invariant 11: member {id} takes part without its data"));
         }
-        let view = replica.inspector().known_view();
+        let view = core.inspector().known_view();
         let has_new_view = observed.believed.replace(view.version) != Some(view.version);
-        let current = Some((members.version(), replica.inspector().counters().installed_snapshots));
+        let current = Some((members.version(), core.inspector().counters().installed_snapshots));
         let is_new = std::mem::replace(&mut observed.checked, current) != current;
-        let last = std::mem::replace(&mut observed.last, replica.inspect().last());
+        let last = core.inspect().map(|view| view.last()).unwrap_or_default();
+        let last = std::mem::replace(&mut observed.last, last);
         if is_new && !members.is_empty() {
-            self.check_member_list(replica)?;
-            check_readiness(replica)?;
+            self.check_member_list(core)?;
+            check_readiness(core)?;
         }
         if has_new_view {
             self.check_view(view)?;
         }
-        self.check_leader(replica, last)
+        self.check_leader(core, last)
     }
 
     /// Records and checks the entries that this member commits or applies before any other.
-    fn record_new_entries(&mut self, replica: &Replica) -> CheckOutcome {
-        let (view, members) = (replica.inspect(), replica.machine().members());
+    fn record_new_entries(&mut self, core: &NodeCore) -> CheckOutcome {
+        let Some(view) = core.inspect() else { return Ok(()) };
+        let members = core.machine().members();
         if self.members.is_empty() {
             // No entry creates the first member list: it is part of the initial state.
             self.membership_entries.insert(members.version());
@@ -134,8 +136,8 @@ impl MembersChecker {
     }
 
     /// Checks the member list of a node that has opened, installed a snapshot or applied a change.
-    fn check_member_list(&mut self, replica: &Replica) -> CheckOutcome {
-        let machine = replica.machine();
+    fn check_member_list(&mut self, core: &NodeCore) -> CheckOutcome {
+        let machine = core.machine();
         let (members, conf, applied) = (machine.members(), machine.conf(), machine.applied().0);
         for (&id, _) in self.removed.iter().filter(|(_, at)| **at <= applied) {
             let is_back = members.get(id).is_some() || conf.contains(id);
@@ -191,8 +193,8 @@ impl MembersChecker {
         }
     }
 
-    fn record_running(&mut self, replica: &Replica, addresses: &[String]) {
-        let known = self.directories.entry(replica.address().incarnation).or_default();
+    fn record_running(&mut self, core: &NodeCore, addresses: &[String]) {
+        let known = self.directories.entry(core.address().incarnation).or_default();
         for address in addresses {
             if !known.contains(address) {
                 known.push(address.clone());
@@ -207,8 +209,8 @@ impl MembersChecker {
 }
 
 /// Checks that a node in its own member list is ready only if it counts toward the quorum.
-fn check_readiness(replica: &Replica) -> CheckOutcome {
-    let (id, machine) = (replica.address().node, replica.machine());
+fn check_readiness(core: &NodeCore) -> CheckOutcome {
+    let (id, machine) = (core.address().node, core.machine());
     let Some(own) = machine.members().get(id).filter(|own| !own.stays_learner) else {
         return Ok(());
     };
@@ -216,7 +218,7 @@ fn check_readiness(replica: &Replica) -> CheckOutcome {
     let counts = conf.voters.contains(&id) && own.replaces.is_none_or(|old| !conf.is_voter(old));
     // An outgoing voter may be ready too: it is listed as a voter until the joint configuration
     // ends.
-    if !counts && !conf.voters_outgoing.contains(&id) && replica.status().is_ready {
+    if !counts && !conf.voters_outgoing.contains(&id) && core.status().is_ready {
         return Err(format!("invariant 16: member {id} is ready in {conf:?}"));
     }
     Ok(())
@@ -245,20 +247,20 @@ impl Checker for MembersChecker {
 
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
         match *event {
-            MemberEvent::Opened { node, replica } => {
+            MemberEvent::Opened { node, core } => {
                 self.has_autopilot |= clocks.nodes.iter().any(|it| it.settings.autopilot);
                 self.machines.entry(node).or_default().checked = None;
-                self.record_synced(replica.address().node, replica.inspect().last().index);
-                self.observe(node, replica)
+                self.record_synced(core.address().node, core.status().last_index);
+                self.observe(node, core)
             }
             MemberEvent::Created { node, .. } => {
                 self.has_autopilot |= clocks.nodes.iter().any(|it| it.settings.autopilot);
                 self.machines.remove(&node);
                 Ok(())
             }
-            MemberEvent::Iterated { node, replica } => {
-                self.record_running(replica, clocks.addresses(node));
-                self.observe(node, replica)
+            MemberEvent::Iterated { node, core } => {
+                self.record_running(core, clocks.addresses(node));
+                self.observe(node, core)
             }
             MemberEvent::Durable { node, batch } => {
                 let id = self.machines.entry(node).or_default().id;
@@ -281,7 +283,7 @@ impl Checker for MembersChecker {
         Ok(())
     }
 
-    fn end(&mut self, _: &[(NodeId, &Replica)]) -> CheckOutcome {
+    fn end(&mut self, _: &[(NodeId, &NodeCore)]) -> CheckOutcome {
         if self.conf.voters_outgoing.is_empty() && self.members.pending().is_none() {
             return Ok(());
         }

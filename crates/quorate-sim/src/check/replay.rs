@@ -34,8 +34,8 @@ use super::model::{Change, Model};
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
 use quorate::internals::{
-    BootId, Command, CommandResponse, ConfState, Entry, EntryKind, MachineLimits, OpCommand,
-    Origin, Record, Rejection, Replica, StateMachine, decode_proposal,
+    BootId, Command, CommandResponse, ConfState, Entry, EntryKind, MachineLimits, NodeCore,
+    OpCommand, Origin, Record, Rejection, StateMachine, decode_proposal,
 };
 use quorate::{ClusterId, Incarnation, Index, NodeId, Revision, Term};
 
@@ -116,24 +116,24 @@ impl Replay {
     }
 
     /// Records the state of a member, and replays the entries that it is the first to apply.
-    fn observe(&mut self, node: NodeId, replica: &Replica, opens: bool) -> CheckOutcome {
-        let (mvcc, before) = (replica.machine().mvcc(), self.member(node));
+    fn observe(&mut self, node: NodeId, core: &NodeCore, opens: bool) -> CheckOutcome {
+        let (mvcc, before) = (core.machine().mvcc(), self.member(node));
         let state = ReplayedMember {
             boot: before.boot.saturating_add(opens.into()),
             is_up: true,
             revision: mvcc.revision(),
             compacted: mvcc.compacted().unwrap_or_default(),
-            installs: replica.inspector().counters().installed_snapshots,
+            installs: core.inspector().counters().installed_snapshots,
         };
         self.set_member(node, state);
-        self.machines.insert(replica.address().node, node);
-        if self.machine.is_none() && is_open(replica) {
-            self.initialize(replica)?;
+        self.machines.insert(core.address().node, node);
+        if self.machine.is_none() && is_open(core) {
+            self.initialize(core)?;
         }
-        if self.cluster != Some(replica.address().cluster) {
+        if self.cluster != Some(core.address().cluster) {
             return Ok(());
         }
-        let view = replica.inspect();
+        let Some(view) = core.inspect() else { return Ok(()) };
         while let Some(last) = self.last_index().filter(|last| *last < view.applied.index) {
             let index = last.next();
             let kept = self.committed.remove(&index);
@@ -164,13 +164,13 @@ impl Replay {
     /// Copies the initial state of a cluster when it opens.
     ///
     /// The store is empty unless the cluster was restored from a backup.
-    fn initialize(&mut self, replica: &Replica) -> CheckOutcome {
-        let snapshot = replica.machine().snapshot();
+    fn initialize(&mut self, core: &NodeCore) -> CheckOutcome {
+        let snapshot = core.machine().snapshot();
         let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata());
         let mut machine = restored.map_err(|error| error.to_string())?;
         machine.set_limits(self.limits);
         self.model = Model::of_state(&machine);
-        (self.machine, self.cluster) = (Some(machine), Some(replica.address().cluster));
+        (self.machine, self.cluster) = (Some(machine), Some(core.address().cluster));
         Ok(())
     }
 
@@ -324,8 +324,8 @@ impl Replay {
     /// Compares the final state of a member with the model.
     ///
     /// One member is enough, because `state.rs` checks that all members have the same state.
-    fn check_end(&self, replica: &Replica) -> CheckOutcome {
-        let snapshot = replica.machine().snapshot();
+    fn check_end(&self, core: &NodeCore) -> CheckOutcome {
+        let snapshot = core.machine().snapshot();
         // The private machine has all values, so the check does not read the member's disk.
         let whole = |record: &Record| {
             let own = self.machine.as_ref().and_then(|it| it.reader().record_at(record.position()));
@@ -365,8 +365,8 @@ impl Checker for ReplayChecker {
     fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
         let mut replay = self.0.lock();
         match event {
-            MemberEvent::Opened { node, replica } => replay.observe(*node, replica, true),
-            MemberEvent::Iterated { node, replica } => replay.observe(*node, replica, false),
+            MemberEvent::Opened { node, core } => replay.observe(*node, core, true),
+            MemberEvent::Iterated { node, core } => replay.observe(*node, core, false),
             MemberEvent::Ended { node } => {
                 let member = replay.member(*node);
                 replay.set_member(*node, ReplayedMember { is_up: false, ..member });
@@ -380,9 +380,9 @@ impl Checker for ReplayChecker {
         self.0.lock().clients.on_ended(client);
     }
 
-    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckOutcome {
+    fn end(&mut self, members: &[(NodeId, &NodeCore)]) -> CheckOutcome {
         let replay = self.0.lock();
         let first = members.iter().find(|(_, it)| Some(it.address().cluster) == replay.cluster);
-        first.map_or(Ok(()), |(_, replica)| replay.check_end(replica))
+        first.map_or(Ok(()), |(_, core)| replay.check_end(core))
     }
 }

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::{LogPosition, Replica, StateMachine};
+use quorate::internals::{LogPosition, NodeCore, StateMachine};
 use quorate::{Index, NodeId, Revision};
 
 /// The average distance between two indexes at which the whole state is compared.
@@ -118,20 +118,20 @@ impl Checker for StateChecker {
     }
 
     fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
-        let (node, replica) = match event {
-            MemberEvent::Opened { node, replica } | MemberEvent::Created { node, replica } => {
+        let (node, core) = match event {
+            MemberEvent::Opened { node, core } | MemberEvent::Created { node, core } => {
                 // The member may restart at the same index, with the state from its disk. Compare
                 // it again.
                 self.last.remove(node);
-                (*node, replica)
+                (*node, core)
             }
-            MemberEvent::Iterated { node, replica } => (*node, replica),
+            MemberEvent::Iterated { node, core } => (*node, core),
             _ => return Ok(()),
         };
-        if replica.inspector().has_divergence_alarm() {
+        if core.inspector().has_divergence_alarm() {
             return Err(format!("HSH-7: member {node} has raised a false alarm of divergence"));
         }
-        let machine = replica.machine();
+        let machine = core.machine();
         // Skip nodes that have no state yet. They can differ, because only some of them know their
         // cluster id.
         if machine.members().is_empty() {
@@ -140,11 +140,11 @@ impl Checker for StateChecker {
         self.compare(node, StateSummary::of(machine), || machine.hash())
     }
 
-    fn end(&mut self, members: &[(NodeId, &Replica)]) -> CheckOutcome {
+    fn end(&mut self, members: &[(NodeId, &NodeCore)]) -> CheckOutcome {
         let samples: Vec<(NodeId, StateSample)> = members
             .iter()
-            .map(|(node, replica)| {
-                let machine = replica.machine();
+            .map(|(node, core)| {
+                let machine = core.machine();
                 let at = StateSummary::of(machine);
                 (*node, StateSample { node: *node, at, hash: Some(machine.hash()) })
             })

@@ -60,11 +60,11 @@ impl Cluster {
     pub fn backup(&self, member: &str) -> Result<Vec<u8>> {
         let position = self.position(member)?;
         let world = self.shared.world.lock();
-        let Some(replica) = world.nodes.get(position).and_then(SimNode::replica) else {
+        let Some(core) = world.nodes.get(position).and_then(SimNode::core) else {
             return Err(Error::new(ErrorKind::Closed, format!("{member} is down")));
         };
         let (disk, path) = (MemoryDisk::new(), Path::new(PATH));
-        save_backup(&disk, path, Incarnation::default(), &replica.machine().snapshot())?;
+        save_backup(&disk, path, Incarnation::default(), &core.machine().snapshot())?;
         read(&disk, path).map_err(|error| Error::io("cannot read the simulated backup", error))
     }
 }

@@ -50,7 +50,7 @@ impl Cluster {
     /// Fails with [`is_closed`](Error::is_closed) while the member is down for another reason.
     pub fn state(&self, member: &str) -> Result<MemberState> {
         self.with_machine(member, |node| match &node.state {
-            ProcessState::Up(running) => Ok(running.driver.replica.status().state),
+            ProcessState::Up(running) => Ok(running.driver.core.status().state),
             ProcessState::Retired(state) => Ok(*state),
             _ => Err(Error::new(ErrorKind::Closed, format!("{member} is down"))),
         })?

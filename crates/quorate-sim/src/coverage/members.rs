@@ -7,8 +7,8 @@ use crate::checker::MemberEvent;
 use crate::faults::Fault;
 use crate::history::History;
 use quorate::internals::{
-    EnvelopeBody, LogPosition, LogWrite, MemberPlan, OldFiles, RaftRole, RepairCounts, Replica,
-    ReplicaCounters, TransferStage, WalStats,
+    EnvelopeBody, LogPosition, LogWrite, MemberPlan, NodeCore, NodeCounters, OldFiles, RaftRole,
+    RepairCounts, TransferStage, WalStats,
 };
 use quorate::{Index, NodeId, Term};
 
@@ -53,7 +53,7 @@ struct ObservedMember {
     durable: LogPosition,
     /// The number of pending writes.
     pending_writes: usize,
-    counters: ReplicaCounters,
+    counters: NodeCounters,
     repairs: RepairCounts,
     is_entry_waiting: bool,
     log: WalStats,
@@ -81,7 +81,7 @@ impl ObservedMember {
             last: LogPosition::default(),
             durable: LogPosition::default(),
             pending_writes: 0,
-            counters: ReplicaCounters::default(),
+            counters: NodeCounters::default(),
             repairs: RepairCounts::default(),
             is_entry_waiting: false,
             log: WalStats::default(),
@@ -125,11 +125,11 @@ impl Coverage {
     /// Counts the rare paths that an event of a member reveals.
     pub(crate) fn on_event(&mut self, now: u64, event: &MemberEvent<'_>) {
         match *event {
-            MemberEvent::Opened { node, replica } => self.on_opened(node, replica),
+            MemberEvent::Opened { node, core } => self.on_opened(node, core),
             MemberEvent::Creating { plan, .. } => self.on_creating(plan),
-            MemberEvent::Created { node, replica } => self.on_created(node, replica),
+            MemberEvent::Created { node, core } => self.on_created(node, core),
             MemberEvent::Durable { node, batch } => self.on_durable(node, batch),
-            MemberEvent::Iterated { node, replica } => self.on_iteration(now, node, replica),
+            MemberEvent::Iterated { node, core } => self.on_iteration(now, node, core),
             MemberEvent::Ended { node } => self.on_ended(now, node),
         }
     }
@@ -140,20 +140,15 @@ impl Coverage {
 
     // ---- events
 
-    fn on_opened(&mut self, id: NodeId, replica: &Replica) {
-        let view = replica.inspect();
+    fn on_opened(&mut self, id: NodeId, core: &NodeCore) {
         let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
-        *member = ObservedMember {
-            up: true,
-            is_voter: view.conf.is_voter(replica.address().node),
-            role: view.log.role,
-            term: view.log.term,
-            last: view.last(),
-            durable: view.last(),
-            applied: view.applied.index,
-            awaits_recovery: member.awaits_recovery,
-            ..ObservedMember::new(id)
-        };
+        let awaits_recovery = member.awaits_recovery;
+        *member = ObservedMember { up: true, awaits_recovery, ..ObservedMember::new(id) };
+        let Some(view) = core.inspect() else { return };
+        member.is_voter = view.conf.is_voter(core.address().node);
+        (member.role, member.term) = (view.log.role, view.log.term);
+        (member.last, member.durable) = (view.last(), view.last());
+        member.applied = view.applied.index;
     }
 
     fn on_creating(&mut self, plan: &MemberPlan) {
@@ -168,9 +163,10 @@ impl Coverage {
         });
     }
 
-    fn on_created(&mut self, id: NodeId, replica: &Replica) {
+    fn on_created(&mut self, id: NodeId, core: &NodeCore) {
         let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
-        (member.durable, member.log) = (replica.inspect().log.base, WalStats::default());
+        let base = core.inspect().map(|view| view.log.base).unwrap_or_default();
+        (member.durable, member.log) = (base, WalStats::default());
     }
 
     fn on_durable(&mut self, id: NodeId, batch: &[LogWrite]) {
@@ -193,20 +189,20 @@ impl Coverage {
         }
     }
 
-    fn on_iteration(&mut self, now: u64, id: NodeId, replica: &Replica) {
+    fn on_iteration(&mut self, now: u64, id: NodeId, core: &NodeCore) {
         let Some(position) = self.position_of(id) else { return };
         let Some(member) = self.members.get_mut(position) else { return };
-        let view = replica.inspect();
+        let Some(view) = core.inspect() else { return member.role = RaftRole::Follower };
         member.last = view.last();
-        member.pending_writes = replica.inspector().pending_writes();
-        member.count_counter_changes(replica.inspector().counters(), &mut self.counts);
-        member.count_value_paths(replica, &mut self.counts);
+        member.pending_writes = core.inspector().pending_writes();
+        member.count_counter_changes(core.inspector().counters(), &mut self.counts);
+        member.count_value_paths(core, &mut self.counts);
         let applied = std::mem::replace(&mut member.applied, view.applied.index);
         if member.awaits_recovery && !member.is_disk_full && view.applied.index > applied {
             member.awaits_recovery = false;
             self.counts.hit(RarePath::FullDiskRecovered);
         }
-        let is_voter = view.conf.is_voter(replica.address().node);
+        let is_voter = view.conf.is_voter(core.address().node);
         if !std::mem::replace(&mut member.is_voter, is_voter) && is_voter {
             let is_joint = !view.conf.voters_outgoing.is_empty();
             self.counts.hit(if is_joint {
@@ -225,7 +221,7 @@ impl Coverage {
             RaftRole::Candidate => {
                 *self.candidates_by_term.entry(term).or_default() |= 1 << position;
             }
-            RaftRole::Leader => self.on_elected(now, position, replica),
+            RaftRole::Leader => self.on_elected(now, position, core),
             RaftRole::Follower | RaftRole::PreCandidate => {}
         }
     }
@@ -244,8 +240,8 @@ impl Coverage {
 
     // ---- elections
 
-    fn on_elected(&mut self, now: u64, position: usize, replica: &Replica) {
-        let view = replica.inspect();
+    fn on_elected(&mut self, now: u64, position: usize, core: &NodeCore) {
+        let view = core.inspect().expect("a leader is a member");
         let (term, commit) = (view.log.term, view.log.commit);
         // Find the last entry from before the election. The log already ends with an entry of the
         // new term, so the search skips that term.
@@ -366,20 +362,20 @@ impl Coverage {
 }
 
 impl ObservedMember {
-    fn count_value_paths(&mut self, replica: &Replica, counts: &mut CoverageCounts) {
-        let now = replica.inspector().repair_counts();
+    fn count_value_paths(&mut self, core: &NodeCore, counts: &mut CoverageCounts) {
+        let now = core.inspector().counters().repairs;
         let before = std::mem::replace(&mut self.repairs, now);
         counts.add(RarePath::DamageFound, before.damages, now.damages);
         counts.add(RarePath::ValueRestored, before.restored_values, now.restored_values);
-        let is_waiting = replica.inspector().is_entry_waiting();
+        let is_waiting = core.inspector().is_entry_waiting();
         if !std::mem::replace(&mut self.is_entry_waiting, is_waiting) && is_waiting {
-            let is_step = replica.machine().unfinished_since().is_some();
+            let is_step = core.machine().unfinished_since().is_some();
             counts.hit(if is_step { RarePath::StepWaits } else { RarePath::EntryWaits });
         }
     }
 
     /// Adds to `counts` how much the member's own counters have grown since its last iteration.
-    fn count_counter_changes(&mut self, now: ReplicaCounters, counts: &mut CoverageCounts) {
+    fn count_counter_changes(&mut self, now: NodeCounters, counts: &mut CoverageCounts) {
         let before = std::mem::replace(&mut self.counters, now);
         if before == now {
             return;

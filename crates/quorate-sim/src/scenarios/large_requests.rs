@@ -28,7 +28,7 @@ fn count_entries(scenario: &Scenario, store: &Store, condition: Compare) -> u64 
     let applied = || {
         let index = scenario
             .cluster
-            .with_machine(&scenario.leader, |node| node.replica().unwrap().machine().applied().0);
+            .with_machine(&scenario.leader, |node| node.core().unwrap().machine().applied().0);
         index.unwrap().get()
     };
     let before = applied();

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use crate::selftest::watch_checks::WatchChecks;
 use crate::world::process::{InterruptedIo, PowerFailure};
 use crate::{Builder, Cluster, MemoryDisk, Seed};
-use quorate::internals::{EntryKind, RaftRole, Replica};
+use quorate::internals::{EntryKind, NodeCore, RaftRole};
 use quorate::members::{MemberList, MemberRole, MemberState, Members};
 use quorate::{Call, Config, NodeId};
 
@@ -105,7 +105,7 @@ impl MemberScenario {
     #[track_caller]
     fn start_empty(&self, name: &str) {
         self.join(name, name).unwrap();
-        self.wait_until(|| self.satisfies(name, |replica| replica.inspector().is_member()));
+        self.wait_until(|| self.satisfies(name, |core| core.inspector().is_member()));
     }
 
     /// Invites a member and starts it.
@@ -135,11 +135,11 @@ impl MemberScenario {
 
     #[track_caller]
     fn await_voter(&self, name: &str) {
-        let is_voter = |replica: &Replica| {
-            let machine = replica.machine();
-            machine.conf().is_voter(replica.address().node)
+        let is_voter = |core: &NodeCore| {
+            let machine = core.machine();
+            machine.conf().is_voter(core.address().node)
                 && machine.members().pending().is_none()
-                && replica.status().state == MemberState::Active
+                && core.status().state == MemberState::Active
         };
         self.wait_until(|| self.satisfies(name, is_voter));
     }
@@ -244,22 +244,22 @@ impl MemberScenario {
     /// Asserts that the status of a node names an obstacle that contains `text`.
     #[track_caller]
     fn assert_obstacle(&self, name: &str, text: &str) {
-        let obstacle = self.inspect(name, |replica| replica.status().obstacle);
+        let obstacle = self.inspect(name, |core| core.status().obstacle);
         assert!(obstacle.as_ref().is_some_and(|it| it.contains(text)), "{obstacle:?}");
     }
 
     /// Inspects a running member.
-    fn inspect<T>(&self, name: &str, inspect: impl FnOnce(&Replica) -> T) -> T {
-        self.with_machine(name, |node| inspect(node.replica().unwrap())).unwrap()
+    fn inspect<T>(&self, name: &str, inspect: impl FnOnce(&NodeCore) -> T) -> T {
+        self.with_machine(name, |node| inspect(node.core().unwrap())).unwrap()
     }
 
     /// Returns whether a member runs and meets a condition.
-    fn satisfies(&self, name: &str, condition: impl FnOnce(&Replica) -> bool) -> bool {
-        self.with_machine(name, |node| node.replica().is_some_and(condition)).unwrap()
+    fn satisfies(&self, name: &str, condition: impl FnOnce(&NodeCore) -> bool) -> bool {
+        self.with_machine(name, |node| node.core().is_some_and(condition)).unwrap()
     }
 
     fn list(&self, name: &str) -> MemberList {
-        self.inspect(name, Replica::member_list)
+        self.inspect(name, NodeCore::member_list)
     }
 
     /// Returns the names of the voters that a member lists. Asserts that the member's Raft
@@ -267,7 +267,7 @@ impl MemberScenario {
     #[track_caller]
     fn voters(&self, name: &str) -> String {
         let (list, conf) =
-            (self.list(name), self.inspect(name, |replica| replica.inspector().active_conf()));
+            (self.list(name), self.inspect(name, |core| core.inspector().active_conf()));
         let voters = list.members.iter().filter(|member| member.role == MemberRole::Voter);
         assert_eq!(voters.clone().map(|member| member.id).collect::<Vec<_>>(), conf.voters);
         assert_eq!(conf.voters_outgoing, []);
@@ -295,15 +295,15 @@ fn without_autopilot(config: Config) -> Config {
     config.autopilot(false)
 }
 
-fn leads(replica: &Replica) -> bool {
-    replica.status().role == RaftRole::Leader
+fn leads(core: &NodeCore) -> bool {
+    core.status().role == RaftRole::Leader
 }
 
-fn is_joint(replica: &Replica) -> bool {
-    !replica.machine().conf().voters_outgoing.is_empty()
+fn is_joint(core: &NodeCore) -> bool {
+    !core.machine().conf().voters_outgoing.is_empty()
 }
 
-fn has_uncommitted_change(replica: &Replica) -> bool {
-    let log = replica.inspect().log;
+fn has_uncommitted_change(core: &NodeCore) -> bool {
+    let Some(log) = core.inspect().map(|view| view.log) else { return false };
     log.entries.iter_from(log.commit.next().get()).any(|it| it.kind == EntryKind::ConfChange)
 }

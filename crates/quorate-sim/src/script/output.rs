@@ -11,7 +11,7 @@ use crate::node::{HISTORY, ProcessState, SimNode};
 use crate::trace::TraceEvent;
 use crate::world::World;
 use quorate::internals::{
-    HardState, LeaseFilter, LogWrite, Output, RaftRole, Record, Replica, Ticket, byte_strings,
+    HardState, LeaseFilter, LogWrite, NodeCore, Output, RaftRole, Record, Ticket, byte_strings,
 };
 use quorate::members::MemberState;
 use quorate::watch::{WatchBatch, WatchEnd};
@@ -31,11 +31,11 @@ pub(super) struct PrintedState {
 impl PrintedState {
     /// Updates the printed state of a member, and adds a line to `lines` for each change.
     fn update(&mut self, world: &World, node: &SimNode, lines: &mut Vec<String>) {
-        let Some(replica) = node.replica() else {
+        let Some(core) = node.core() else {
             *self = Self::default();
             return;
         };
-        let (status, name) = (replica.status(), &node.name);
+        let (status, name) = (core.status(), &node.name);
         let leads = (status.role == RaftRole::Leader).then(|| status.term.get());
         match (self.leads, leads) {
             (_, Some(term)) if self.leads != leads => {
@@ -126,15 +126,15 @@ impl ClusterScript {
         for member in self.members(&args.rest())? {
             let world = self.world()?.lock();
             let node = world.nodes.get(member).ok_or("no such member")?;
-            let text = match node.replica() {
-                Some(replica) => match name {
-                    "status" => format_status(&world, replica),
-                    "log" => log_terms(replica),
-                    "history" => format_history(replica),
-                    "removed" => format_gc_progress(replica),
-                    "files" => format_files(node, replica),
-                    "leases" => format_leases(replica),
-                    _ => format_sizes(replica, &size_name.clone().unwrap_or_default()),
+            let text = match node.core() {
+                Some(core) => match name {
+                    "status" => format_status(&world, core),
+                    "log" => log_terms(core),
+                    "history" => format_history(core),
+                    "removed" => format_gc_progress(core),
+                    "files" => format_files(node, core),
+                    "leases" => format_leases(core),
+                    _ => format_sizes(core, &size_name.clone().unwrap_or_default()),
                 },
                 None if matches!(node.state, ProcessState::Refused) => " does not open".to_owned(),
                 None if node.is_retired() => " has halted permanently".to_owned(),
@@ -186,8 +186,8 @@ fn member_name(world: &World, id: NodeId) -> String {
     found.map_or_else(|| "-".to_owned(), |node| node.name.clone())
 }
 
-fn format_status(world: &World, replica: &Replica) -> String {
-    let status = replica.status();
+fn format_status(world: &World, core: &NodeCore) -> String {
+    let status = core.status();
     let follows = |id| format!("follows {}", member_name(world, id));
     let role = match status.role {
         RaftRole::Leader => "leads".to_owned(),
@@ -212,8 +212,8 @@ fn format_status(world: &World, replica: &Replica) -> String {
 }
 
 /// Formats the progress of garbage collection.
-fn format_gc_progress(replica: &Replica) -> String {
-    let mvcc = replica.machine().mvcc();
+fn format_gc_progress(core: &NodeCore) -> String {
+    let mvcc = core.machine().mvcc();
     let show = |at: Option<Revision>| at.map_or_else(|| "none".to_owned(), |at| at.to_string());
     let (removed, compacted) = (show(mvcc.collected()), show(mvcc.compacted()));
     let versions = mvcc.stats().versions;
@@ -221,17 +221,17 @@ fn format_gc_progress(replica: &Replica) -> String {
 }
 
 /// Formats the ids of the history files, and the number of values that are only in files.
-fn format_files(node: &SimNode, replica: &Replica) -> String {
+fn format_files(node: &SimNode, core: &NodeCore) -> String {
     let id = |path: &PathBuf| Some(path.file_stem()?.to_str()?.trim_start_matches('0').to_owned());
     let ids: Vec<String> = node.files(HISTORY).iter().filter_map(id).collect();
-    let history = replica.machine().mvcc().pin_history();
+    let history = core.machine().mvcc().pin_history();
     let stubs = history.all_records().filter(|record| record.is_stub()).count();
     format!(" has the history files [{}] and {stubs} stubs", ids.join(" "))
 }
 
 /// Formats all versions that are kept, including tombstones.
-fn format_history(replica: &Replica) -> String {
-    let snapshot = replica.machine().snapshot();
+fn format_history(core: &NodeCore) -> String {
+    let snapshot = core.machine().snapshot();
     let from = snapshot.compacted().map_or_else(String::new, |at| format!(" from {at}"));
     let record = |record: &Record| {
         let (at, key) = (record.main(), String::from_utf8_lossy(record.key()));
@@ -250,9 +250,9 @@ fn format_history(replica: &Replica) -> String {
 
 /// Formats the log as the terms of its entries. Entries after `|` are not known to be committed,
 /// and entries in parentheses are not durable.
-fn log_terms(replica: &Replica) -> String {
-    let log = replica.inspect().log;
-    let persisted = replica.inspector().persisted_index().get();
+fn log_terms(core: &NodeCore) -> String {
+    let Some(log) = core.inspect().map(|view| view.log) else { return ": none".to_owned() };
+    let persisted = core.inspector().persisted_index().get();
     let (base, term) = (log.base.index, log.base.term);
     let mut text = match base.get() {
         GENESIS_INDEX => {
@@ -271,11 +271,11 @@ fn log_terms(replica: &Replica) -> String {
 }
 
 /// Formats the lease clock, and the remaining time of each lease in milliseconds.
-fn format_leases(replica: &Replica) -> String {
-    let leases = replica.machine().leases();
+fn format_leases(core: &NodeCore) -> String {
+    let leases = core.machine().leases();
     let mut text = format!(" lease clock {}", leases.clock());
     for id in leases.ids_by_expiry() {
-        let Some(info) = replica.lease_info(id, &LeaseFilter::default()) else { continue };
+        let Some(info) = core.lease_info(id, &LeaseFilter::default()) else { continue };
         let (remaining, granted) = (info.remaining_ttl.as_millis(), info.granted_ttl.as_millis());
         let _ = write!(text, ", {id}: {remaining} of {granted} ms");
     }
@@ -283,9 +283,9 @@ fn format_leases(replica: &Replica) -> String {
 }
 
 /// Formats the sizes of the collections whose name contains `name`.
-fn format_sizes(replica: &Replica, name: &str) -> String {
+fn format_sizes(core: &NodeCore, name: &str) -> String {
     let mut sizes = Vec::new();
-    replica.inspector().sizes(&mut sizes);
+    core.sizes(&mut sizes);
     sizes.retain(|size| size.name.contains(name));
     let sizes: Vec<_> = sizes.iter().map(|size| format!("{} {}", size.value, size.name)).collect();
     format!(" has {}", sizes.join(", "))

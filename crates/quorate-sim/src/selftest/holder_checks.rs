@@ -27,7 +27,7 @@ use crate::failure::Failure;
 use crate::local_clock::system_time;
 use crate::node::SimNode;
 use crate::rng::SimRng;
-use quorate::internals::{Instant, LeaseFilter, RaftRole, Replica};
+use quorate::internals::{Instant, LeaseFilter, NodeCore, RaftRole};
 use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Term};
 
 /// The prefixes of all entries in wait queues. No other keys have these prefixes.
@@ -382,8 +382,8 @@ impl Cluster {
     /// Returns the last entry that a member has applied, or `None` for a client.
     fn applied(&self, process: ProcessId) -> Option<(Index, Term)> {
         let world = self.shared.world.lock();
-        let replica = world.nodes.get(process.position)?.replica();
-        Some(replica.map(|replica| replica.machine().applied()).unwrap_or_default())
+        let core = world.nodes.get(process.position)?.core();
+        Some(core.map(|core| core.machine().applied()).unwrap_or_default())
     }
 
     /// Advances the clock of each member by a random offset.
@@ -405,8 +405,8 @@ impl Cluster {
     /// Returns each lease with its remaining TTL, according to the leader.
     pub(crate) fn remaining_ttls(&self) -> Vec<(LeaseId, Duration)> {
         let world = self.shared.world.lock();
-        let mut replicas = world.nodes.iter().filter_map(SimNode::replica);
-        let leads = |replica: &&Replica| replica.status().role == RaftRole::Leader;
+        let mut replicas = world.nodes.iter().filter_map(SimNode::core);
+        let leads = |core: &&NodeCore| core.status().role == RaftRole::Leader;
         let Some(leader) = replicas.find(leads) else { return Vec::new() };
         let left =
             |lease| Some((lease, leader.lease_info(lease, &LeaseFilter::default())?.remaining_ttl));
@@ -417,15 +417,15 @@ impl Cluster {
     pub(crate) fn installed_snapshots(&self, name: &str) -> u64 {
         let world = self.shared.world.lock();
         let node = world.nodes.iter().find(|node| node.name == name);
-        node.and_then(SimNode::replica)
-            .map_or(0, |replica| replica.inspector().counters().installed_snapshots)
+        node.and_then(SimNode::core)
+            .map_or(0, |core| core.inspector().counters().installed_snapshots)
     }
 
     /// Returns the name of a running member that still has this lease.
     pub(crate) fn member_with_lease(&self, lease: LeaseId) -> Option<String> {
         let world = self.shared.world.lock();
         let has = |node: &&SimNode| {
-            node.replica().is_some_and(|it| it.machine().leases().get(lease).is_some())
+            node.core().is_some_and(|it| it.machine().leases().get(lease).is_some())
         };
         world.nodes.iter().find(has).map(|node| node.name.clone())
     }

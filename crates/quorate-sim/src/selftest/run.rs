@@ -507,7 +507,7 @@ fn check_recovery(
 
 /// Returns the name of a running node that has not joined or not reached its final role yet.
 fn find_joining(cluster: &Cluster) -> Option<String> {
-    let is_joining = |node: &&SimNode| node.replica().is_some_and(|it| !has_final_role(it));
+    let is_joining = |node: &&SimNode| node.core().is_some_and(|it| !has_final_role(it));
     cluster.shared.world.lock().nodes.iter().find(is_joining).map(|node| node.name.clone())
 }
 

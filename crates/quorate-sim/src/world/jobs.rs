@@ -103,8 +103,6 @@ impl World {
         node.is_damaged = false;
         let text = format!("{} continues as a new member", node.name);
         self.add(TraceEvent::Note { text });
-        self.notify(position, |node, it| {
-            Some(MemberEvent::Created { node, replica: it.replica()? })
-        });
+        self.notify(position, |node, it| Some(MemberEvent::Created { node, core: it.core()? }));
     }
 }

@@ -7,7 +7,7 @@ use super::process::{InterruptedIo, PowerFailure};
 use crate::checker::{has_final_role, is_open, is_quorum};
 use crate::disk::MemoryDisk;
 use crate::node::{ProcessState, SEED_NAME, SimNode};
-use quorate::internals::{EnvelopeAddress, ErrorInternals, RaftRole, Replica};
+use quorate::internals::{EnvelopeAddress, ErrorInternals, NodeCore, RaftRole};
 use quorate::members::MemberState;
 use quorate::{Config, Error, Format, NodeId, Result};
 
@@ -100,7 +100,7 @@ impl World {
     /// Records the ids of a node that has opened, or has become a new member.
     pub(super) fn update_ids(&mut self, position: usize) {
         let Some(node) = self.nodes.get_mut(position) else { return };
-        let Some(address) = node.replica().map(|replica| *replica.address()) else { return };
+        let Some(address) = node.core().map(|core| *core.address()) else { return };
         node.member = address.node;
         self.trace.set_address(position, address);
     }
@@ -108,7 +108,7 @@ impl World {
     /// Returns the running member that has applied the most entries.
     ///
     /// Members of an open cluster take precedence over all others.
-    pub(crate) fn newest(&self) -> Option<&Replica> {
+    pub(crate) fn newest(&self) -> Option<&NodeCore> {
         newest(&self.nodes)
     }
 
@@ -126,7 +126,7 @@ impl World {
 
     /// Works like [`has_quorum`](Self::has_quorum), but only for machines that `filter` selects.
     pub(crate) fn has_quorum_of(&self, filter: impl Fn(&SimNode) -> bool) -> bool {
-        let Some(conf) = self.newest().map(|replica| replica.machine().conf()) else {
+        let Some(conf) = self.newest().map(|core| core.machine().conf()) else {
             return false;
         };
         is_quorum(conf, |id| self.machine_of(id).is_some_and(&filter))
@@ -146,30 +146,30 @@ impl World {
         if self.is_any_down() || !self.is_unblocked() {
             return false;
         }
-        let Some(newest) = self.newest().map(Replica::machine) else { return true };
+        let Some(newest) = self.newest().map(NodeCore::machine) else { return true };
         let (up, applied) = (|| running_members(&self.nodes).map(|(_, it)| it), newest.applied().0);
-        let is_current = |replica: &Replica| {
-            let status = replica.status();
+        let is_current = |core: &NodeCore| {
+            let status = core.status();
             (status.last_index, status.state) == (applied, MemberState::Active)
         };
         let is_stable = up().all(|it| it.machine().applied().0 == applied && has_final_role(it))
             && up().all(is_current)
-            && up().any(|replica| replica.status().role == RaftRole::Leader)
+            && up().any(|core| core.status().role == RaftRole::Leader)
             && newest.members().pending().is_none();
         is_stable || !self.has_quorum()
     }
 }
 
-fn newest(nodes: &[SimNode]) -> Option<&Replica> {
-    let replicas = nodes.iter().filter_map(SimNode::replica);
-    replicas.max_by_key(|replica| (is_open(replica), replica.machine().applied().0))
+fn newest(nodes: &[SimNode]) -> Option<&NodeCore> {
+    let replicas = nodes.iter().filter_map(SimNode::core);
+    replicas.max_by_key(|core| (is_open(core), core.machine().applied().0))
 }
 
 /// Returns the machine id and replica of each running node that was not permanently removed.
-pub(crate) fn running_members(nodes: &[SimNode]) -> impl Iterator<Item = (NodeId, &Replica)> {
-    let members = newest(nodes).map(|replica| replica.machine().members());
+pub(crate) fn running_members(nodes: &[SimNode]) -> impl Iterator<Item = (NodeId, &NodeCore)> {
+    let members = newest(nodes).map(|core| core.machine().members());
     let is_member = move |node: &&SimNode| {
         members.is_none_or(|it| !it.is_removed(node.member) || it.may_return(node.member))
     };
-    nodes.iter().filter(is_member).filter_map(|node| Some((node.id, node.replica()?)))
+    nodes.iter().filter(is_member).filter_map(|node| Some((node.id, node.core()?)))
 }

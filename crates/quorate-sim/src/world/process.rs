@@ -17,7 +17,7 @@ use crate::rng::SimRng;
 use crate::trace::TraceEvent;
 use quorate::Error;
 use quorate::internals::{
-    Input, LogRoom, LogWrite, NotifyBudget, Replica, ReplicaStatus, SecretSeed, nanos,
+    CoreStatus, Input, LogRoom, LogWrite, NodeCore, NotifyBudget, SecretSeed, nanos,
     open_with_limits,
 };
 use quorate::members::MemberState;
@@ -95,20 +95,20 @@ impl World {
             Err(error) => return self.on_open_error(position, &error, before),
         };
         let runtime = self.runtime.clone().expect("the builder sets the runtime first");
-        let replica = &opened.driver.replica;
+        let core = &opened.driver.core;
         let api = Arc::new(SimBackend::new(
             runtime,
             position,
             opened.limits,
             opened.mailbox,
-            replica,
+            core,
             &self.wakeups,
         ));
-        api.publish(&opened.driver.replica);
+        api.publish(&opened.driver.core);
         if let Some(step) = self.watch_limits.step {
             api.watches.set_read_step(step);
         }
-        let status = opened.driver.replica.status();
+        let status = opened.driver.core.status();
         let mut now_broken = broken_snapshots(&node.disk, &node.config).into_iter();
         let fell_back = now_broken.any(|it| !broken.contains(&it) && it > status.snapshot_index);
         if fell_back && !node.is_damaged {
@@ -141,15 +141,13 @@ impl World {
         self.schedule_iteration(position);
     }
 
-    fn report_opened(&mut self, position: usize, status: ReplicaStatus) {
+    fn report_opened(&mut self, position: usize, status: CoreStatus) {
         let (applied, last) = (status.applied.get(), status.last_index.get());
         self.add(TraceEvent::Opened { node: position, applied, last });
         if let Some(obstacle) = status.obstacle.filter(|_| status.state == MemberState::Healing) {
             self.add(TraceEvent::Note { text: format!("{}: {obstacle}", self.name(position)) });
         }
-        self.notify(position, |node, it| {
-            Some(MemberEvent::Opened { node, replica: it.replica()? })
-        });
+        self.notify(position, |node, it| Some(MemberEvent::Opened { node, core: it.core()? }));
     }
 
     /// Decides at random whether the process crashes while it opens or creates a member.
@@ -236,25 +234,23 @@ impl World {
             Ok(responses) => responses,
             Err(error) => return self.halt(position, error),
         };
-        api.publish(&driver.replica);
+        api.publish(&driver.core);
         let (sends, searches) = (take(&mut queues.sends), take(&mut queues.searches));
-        let (applied, _) = driver.replica.machine().applied();
-        let (term, applied) = (driver.replica.term().get(), applied.get());
+        let (applied, _) = driver.core.machine().applied();
+        let (term, applied) = (driver.core.term().get(), applied.get());
         if take(&mut running.has_new_directory) {
             self.on_created(position);
         }
         self.add(TraceEvent::Iterated { node: position, term, applied });
         // Notify the checkers before garbage collection, so that they see every version of each
         // key.
-        self.notify(position, |node, it| {
-            Some(MemberEvent::Iterated { node, replica: it.replica()? })
-        });
+        self.notify(position, |node, it| Some(MemberEvent::Iterated { node, core: it.core()? }));
         let Some(running) = self.nodes.get_mut(position).and_then(SimNode::running_mut) else {
             return;
         };
         running.driver.assist_gc();
-        let replica = &running.driver.replica;
-        let has_unapplied = replica.has_unapplied() && !replica.inspector().is_entry_waiting();
+        let core = &running.driver.core;
+        let has_unapplied = core.has_unapplied() && !core.inspector().is_entry_waiting();
         let has_more_garbage = running.driver.collect_garbage(GC_STEP_RECORDS);
         let wake_at = clock.simulation_time_at(running.driver.wake_at());
         for (address, lane, envelope) in sends {
@@ -312,7 +308,7 @@ impl World {
 
     /// Schedules the end of the current batch.
     ///
-    /// If the batch will take too long, also schedules a `DiskOverdue` report to the replica.
+    /// If the batch will take too long, also schedules a `DiskOverdue` report to the core.
     fn schedule_write_done(&mut self, position: usize, generation: u64, done: u64) {
         let overdue_at = self.nodes.get(position).and_then(SimNode::overdue_at).unwrap_or(done);
         if overdue_at < done {
@@ -324,7 +320,7 @@ impl World {
         self.schedule_at(done, SimEvent::WriteDone { node: position, generation });
     }
 
-    /// Reports to the replica that the disk takes too long for a batch.
+    /// Reports to the core that the disk takes too long for a batch.
     pub(crate) fn on_write_overdue(&mut self, position: usize, generation: u64) {
         if !self.is_current_generation(position, generation) {
             return;
@@ -358,7 +354,7 @@ impl World {
         self.write(position);
     }
 
-    /// Writes the current batch to the disk, and reports the result to the replica.
+    /// Writes the current batch to the disk, and reports the result to the core.
     pub(crate) fn write(&mut self, position: usize) {
         let Some(node) = self.nodes.get_mut(position) else { return };
         let (generation, retry_at) =
@@ -399,7 +395,7 @@ impl World {
         self.schedule_iteration(position);
     }
 
-    /// Records whether the disk is full, and reports a change to the replica.
+    /// Records whether the disk is full, and reports a change to the core.
     fn update_disk_space(&mut self, position: usize, room: LogRoom) {
         let (full, space_check_at) =
             (room != LogRoom::Enough, self.now.saturating_add(nanos(SPACE_CHECK_INTERVAL)));
@@ -451,7 +447,7 @@ impl World {
             || self.is_byzantine && (error.is_halted() || error.is_corrupt());
         // A full disk must not halt a member. It may only halt a node that is still creating its
         // new directory.
-        let is_member = node.replica().is_some_and(|replica| replica.inspector().is_member());
+        let is_member = node.core().is_some_and(|core| core.inspector().is_member());
         if !may_halt && (!is_explained_by_fault(node, &error) || is_full(&error) && is_member) {
             let name = node.name.clone();
             return self.fail(format!("{name} halts, but no disk fault explains it: {text}"));
@@ -463,10 +459,10 @@ impl World {
             None => RarePath::Halt,
         });
         // A member that may not heal would halt again after each restart.
-        let has_lost_data = |replica: &Replica| replica.status().state == MemberState::DataLost;
+        let has_lost_data = |core: &NodeCore| core.status().state == MemberState::DataLost;
         let next = match retired {
             Some(state) => ProcessState::Retired(state),
-            None if node.replica().is_some_and(has_lost_data) => ProcessState::Refused,
+            None if node.core().is_some_and(has_lost_data) => ProcessState::Refused,
             None => ProcessState::Down,
         };
         let ProcessState::Up(mut running) = std::mem::replace(&mut node.state, next) else {

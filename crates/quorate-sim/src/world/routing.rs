@@ -65,7 +65,7 @@ impl World {
     /// Sends a probe or an answer to every machine at an address.
     pub(crate) fn send_to(&mut self, from: usize, address: &str, message: &Bytes) {
         let Some(node) = self.nodes.get(from) else { return };
-        let Some(own_address) = node.replica().map(|it| it.own_address().to_owned()) else {
+        let Some(own_address) = node.core().map(|it| it.own_address().to_owned()) else {
             return;
         };
         let sender = Contact { name: node.settings.name.clone(), address: own_address };
@@ -159,7 +159,7 @@ impl World {
     /// An envelope for another member or another cluster is dropped.
     pub(crate) fn deliver(&mut self, from: NodeId, to: usize, envelope: Bytes) {
         let Some(running) = self.nodes.get(to).and_then(SimNode::running) else { return };
-        let (own, size) = (running.driver.replica.address(), envelope.len());
+        let (own, size) = (running.driver.core.address(), envelope.len());
         let cluster = named_cluster(&envelope);
         if let Ok(envelope) = Envelope::open(own, from, envelope) {
             if cluster != own.cluster {

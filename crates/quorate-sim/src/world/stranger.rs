@@ -20,8 +20,8 @@ use crate::node::SimNode;
 use crate::rng::SimRng;
 use quorate::internals::{
     Answer, BootId, ClusterView, Contact, Envelope, EnvelopeAddress, EnvelopeBody, Hello,
-    HelloReply, JoinRequest, NEXT_RELEASE, NodeReport, Probe, Replica, SearchMessage, TRIAL_FORMAT,
-    Verdict, ViewMember, checksum,
+    HelloReply, JoinRequest, NEXT_RELEASE, NodeCore, NodeReport, Probe, SearchMessage,
+    TRIAL_FORMAT, Verdict, ViewMember, checksum,
 };
 use quorate::{Incarnation, Index, NodeId, Term};
 
@@ -53,7 +53,7 @@ impl Stranger {
 
     /// Forges a hello for `victim`, and returns the sender's id and the hello. `newest` provides
     /// the current member list.
-    fn forge_hello(&mut self, victim: &Replica, newest: &Replica) -> Option<(NodeId, Bytes)> {
+    fn forge_hello(&mut self, victim: &NodeCore, newest: &NodeCore) -> Option<(NodeId, Bytes)> {
         let (own, known, rng) = (*victim.address(), victim.inspector().known_view(), &mut self.rng);
         let current = newest.inspector().known_view();
         let imitated = rng.pick(&current.members)?;
@@ -85,7 +85,7 @@ impl Stranger {
     }
 
     /// Forges a member's report about itself. The transport verifies only the sender's address.
-    fn forge_report(&mut self, newest: &Replica) -> Option<(Contact, NodeReport)> {
+    fn forge_report(&mut self, newest: &NodeCore) -> Option<(Contact, NodeReport)> {
         let (members, rng) = (newest.machine().members(), &mut self.rng);
         let imitated = members.iter().nth(rng.position(members.iter().len().max(1)))?;
         let name = if imitated.name.is_empty() || rng.chance(300_000) {
@@ -106,7 +106,7 @@ impl Stranger {
     }
 
     /// Forges a probe that usually asks to join, either as a new member or under an existing id.
-    fn forge_probe(&mut self, newest: &Replica) -> Option<(Contact, SearchMessage)> {
+    fn forge_probe(&mut self, newest: &NodeCore) -> Option<(Contact, SearchMessage)> {
         let (contact, sender) = self.forge_report(newest)?;
         let (id, incarnation) = match sender.member.filter(|_| self.rng.chance(300_000)) {
             Some((id, (incarnation, _))) => (id, incarnation),
@@ -130,8 +130,8 @@ impl Stranger {
     fn forge_answer(
         &mut self,
         probe: &Probe,
-        victim: &Replica,
-        newest: &Replica,
+        victim: &NodeCore,
+        newest: &NodeCore,
     ) -> Option<(Contact, SearchMessage)> {
         let (contact, sender) = self.forge_report(newest)?;
         let knows_nonce = is_open(victim) && victim.inspector().is_member();
@@ -201,7 +201,7 @@ impl World {
             let ids = [1, 4].map(NodeId::new).into_iter().filter(|_| !is_hello);
             let copies = ids.map(|id| Some((to, (id, with_sender(envelope, id)?))));
             let hellos = [from, to].map(|position| {
-                let victim = self.nodes.get(position).and_then(SimNode::replica)?;
+                let victim = self.nodes.get(position).and_then(SimNode::core)?;
                 Some((position, stranger.forge_hello(victim, self.newest()?)?))
             });
             for (position, (id, forged)) in hellos.into_iter().chain(copies).flatten() {
@@ -227,7 +227,7 @@ impl World {
         let Some(mut stranger) = self.stranger.take() else { return };
         let node = &self.nodes[from];
         if let (SearchMessage::Probe(probe), false) = (message, node.settings.autopilot)
-            && let Some((victim, newest)) = node.replica().zip(self.newest())
+            && let Some((victim, newest)) = node.core().zip(self.newest())
             && let Some((contact, answer)) = stranger.forge_answer(probe, victim, newest)
         {
             self.deliver_search(contact, from, Box::new(answer));
@@ -261,7 +261,7 @@ impl World {
 
     /// Checks that an envelope to the stranger is a hello without an incarnation, a boot or a view.
     pub(crate) fn check_disclosure(&mut self, from: usize, envelope: Bytes) {
-        let Some(sender) = self.nodes.get(from).and_then(SimNode::replica).map(Replica::address)
+        let Some(sender) = self.nodes.get(from).and_then(SimNode::core).map(NodeCore::address)
         else {
             return;
         };

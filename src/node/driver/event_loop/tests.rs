@@ -13,11 +13,12 @@ use crate::backend::Submission;
 use crate::entry::{ConfState, HardState, SnapshotMetadata};
 use crate::format::Format;
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
+use crate::lifecycle::{DirectoryState, RecoveredNode};
 use crate::mvcc::KeyRange;
 use crate::node::driver::mailbox::MailboxLimits;
-use crate::replication::consensus::{ConsensusInit, Ticket};
-use crate::replication::members::{DirectoryState, SecretSeed};
-use crate::replication::{NodeIdentity, ReplicaSettings, RestoredMember};
+use crate::replication::consensus::Ticket;
+use crate::replication::members::SecretSeed;
+use crate::replication::{NodeIdentity, ReplicaSettings, StoredLog};
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
 use crate::state_machine::{Command, Genesis, MAX_CHANGES, Member, StateMachine};
 use crate::sync::oneshot;
@@ -77,28 +78,11 @@ impl SingleMember {
         change(&mut settings);
         let hard_state =
             HardState { term: metadata.term, commit: metadata.index, ..HardState::default() };
-        let consensus_init = ConsensusInit {
-            id: ME,
-            seed: 1,
-            election_ticks: 20,
-            heartbeat_ticks: 2,
-            max_append_bytes: 1 << 16,
-            max_inflight: 64,
-            max_uncommitted_bytes: 64 << 20,
-            max_apply_bytes: 1 << 20,
-            hard_state,
-            applied: metadata.index,
-            metadata,
-            entries: Vec::new(),
-        };
-        let machine = StateMachine::new(genesis);
-        let restored = RestoredMember {
+        let recovered = RecoveredNode {
             identity,
             cluster,
-            consensus_init,
-            machine,
-            saved_snapshot: None,
-            applied_bytes: 0,
+            machine: StateMachine::new(genesis),
+            log: Some(StoredLog { hard_state, metadata, ..StoredLog::default() }),
             directory: DirectoryState::default(),
             seed: SecretSeed(0),
         };
@@ -107,9 +91,9 @@ impl SingleMember {
             max_request_bytes: 1 << 20,
             max_envelope_bytes: 1 << 20,
         };
-        let replica = Replica::new(settings, restored, Instant::default()).unwrap();
+        let core = NodeCore::new(settings, recovered, Instant::default()).unwrap();
         let mut single = Self {
-            driver: Driver::new(replica, roomy_limits()),
+            driver: Driver::new(core, roomy_limits()),
             mailbox: Mailbox::new(limits),
             written: Vec::new(),
             now: Cell::new(Instant::default().after(duration)),
@@ -142,7 +126,7 @@ impl SingleMember {
     fn run_until_idle(&mut self) {
         loop {
             self.run_once(|_, _| ());
-            if !self.mailbox.has_input() && !self.driver.replica.has_unapplied() {
+            if !self.mailbox.has_input() && !self.driver.core.has_unapplied() {
                 return;
             }
         }
@@ -157,7 +141,7 @@ impl SingleMember {
     }
 
     fn has_lease(&self) -> bool {
-        self.driver.replica.machine().leases().get(LEASE).is_some()
+        self.driver.core.machine().leases().get(LEASE).is_some()
     }
 }
 
@@ -226,7 +210,7 @@ fn an_iteration_is_not_earlier_than_its_input() {
 fn the_time_of_recovery_does_not_count_as_time_without_a_leader() {
     let mut member = SingleMember::open(vec![ME, NodeId::new(2)], Duration::from_secs(60), |_| ());
     let spec = WatchSpec { needs_leader: true, ..WatchSpec::new(KeyRange::all()) };
-    let hub = Arc::clone(member.driver.replica.watch_hub());
+    let hub = Arc::clone(member.driver.core.watch_hub());
     let mut watcher = hub.open_cursor(&spec, Notifier::Own(Box::default()));
     assert!(matches!(watcher.poll(None), CursorOutput::Pending));
     member.advance_clock(Duration::from_secs(3));
@@ -249,8 +233,7 @@ fn an_iteration_makes_few_changes() {
             })
             .collect();
         let mut iterations = 0;
-        let versions =
-            |member: &SingleMember| member.driver.replica.machine().mvcc().stats().versions;
+        let versions = |member: &SingleMember| member.driver.core.machine().mvcc().stats().versions;
         while !receivers.iter().all(oneshot::Receiver::has_message) {
             let before = versions(&member);
             member.run_once(|_, _| ());
@@ -323,14 +306,14 @@ fn garbage_collection_keeps_pace_with_writes() {
             if round % 4 == 0 {
                 member.advance_clock(ms(50));
             }
-            largest = largest.max(member.driver.replica.machine().mvcc().stats().bytes as u64);
+            largest = largest.max(member.driver.core.machine().mvcc().stats().bytes as u64);
         }
         largest
     };
     let largest = write(200, &mut member);
     assert!(largest < 3 * HISTORY, "{largest} bytes");
 
-    let reader = member.driver.replica.reader();
+    let reader = member.driver.core.reader();
     let pin = reader.pin(None).unwrap();
     let chunk = || pin.chunk(&KeyRange::all(), None, 10);
     write(100, &mut member);

@@ -167,7 +167,7 @@ impl ConsensusCluster {
         self.node(id).consensus.as_mut().unwrap()
     }
 
-    pub(super) fn status(&self, id: u64) -> ConsensusStatus {
+    pub(super) fn status(&self, id: u64) -> status::ConsensusStatus {
         self.nodes[&id].consensus.as_ref().unwrap().status()
     }
 

@@ -6,8 +6,8 @@ use super::super::input::CaseReader;
 use super::super::members::{frame, parts};
 use super::MEMBERS;
 use quorate::internals::{
-    BootId, Command, DeleteCommand, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Origin,
-    PutCommand, Replica, Verdict, ViewMember, put_bytes, set_origin,
+    BootId, Command, DeleteCommand, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, NodeCore,
+    Origin, PutCommand, Verdict, ViewMember, put_bytes, set_origin,
 };
 use quorate::{Format, FormatRange, Incarnation, Index, KeyRange, LeaseId, NodeId, Revision, Term};
 use quorate_sim::ControlledCluster;
@@ -43,7 +43,7 @@ impl Forger {
     }
 
     /// Creates an envelope whose terms and indexes are close to those of the receiver.
-    pub(super) fn forge(&self, input: &mut CaseReader<'_>, replica: &Replica) -> Option<Forged> {
+    pub(super) fn forge(&self, input: &mut CaseReader<'_>, core: &NodeCore) -> Option<Forged> {
         let (sender, shape) = (input.below(MEMBERS + 1), input.byte());
         if sender == self.to {
             return None;
@@ -60,15 +60,15 @@ impl Forger {
         let mut body = BytesMut::new();
         match kind {
             _ if shape & 0x80 != 0 => body.put_slice(input.bytes()),
-            RAFT => write_raft_message(self, input, replica, &mut body),
+            RAFT => write_raft_message(self, input, core, &mut body),
             FORWARD => self.forward(input, &from, &mut body),
-            HELLO => body.put_slice(&Self::hello(input, replica, &from)),
-            OFFER => write_snapshot_offer(self, input, replica, &mut body),
+            HELLO => body.put_slice(&Self::hello(input, core, &from)),
+            OFFER => write_snapshot_offer(self, input, core, &mut body),
             // Reads, their responses, snapshot chunks and their acknowledgements start with
             // numbers.
             _ => {
                 for _ in 0..input.below(3) {
-                    body.put_u64_le(plausible_number(input, replica));
+                    body.put_u64_le(plausible_number(input, core));
                 }
                 if input.flag() {
                     put_bytes(&mut body, input.bytes());
@@ -97,9 +97,9 @@ impl Forger {
     /// Returns a hello with a variation of the receiver's member list, and sometimes a reply.
     ///
     /// The stranger lists itself as a member, and knows everything except the secrets.
-    fn hello(input: &mut CaseReader<'_>, replica: &Replica, from: &EnvelopeAddress) -> Bytes {
-        let mut view = replica.machine().members().view();
-        view.version = Index::new(plausible_number(input, replica));
+    fn hello(input: &mut CaseReader<'_>, core: &NodeCore, from: &EnvelopeAddress) -> Bytes {
+        let mut view = core.machine().members().view();
+        view.version = Index::new(plausible_number(input, core));
         view.members.truncate(input.below(8));
         view.secrets.truncate(input.below(8));
         let own_name = ControlledCluster::STRANGER_NAME.to_owned();
@@ -110,17 +110,15 @@ impl Forger {
             let itself = ViewMember { id: STRANGER, name, address, incarnation, is_voter: true };
             view.members.insert(0, itself);
         }
-        let acknowledged = (
-            Index::new(plausible_number(input, replica)),
-            Term::new(plausible_number(input, replica)),
-        );
+        let acknowledged =
+            (Index::new(plausible_number(input, core)), Term::new(plausible_number(input, core)));
         let verdict = match input.byte() % 10 {
             0 | 1 => Verdict::Unknown,
             2 => Verdict::Outdated,
             kind @ (3 | 4) => Verdict::Removed { may_return: kind == 4 },
             _ => Verdict::Welcome { acknowledged, is_from_leader: input.flag() },
         };
-        let (boot, letter) = (replica.inspector().boot(), input.byte() % 5);
+        let (boot, letter) = (core.inspector().boot(), input.byte() % 5);
         let is_own = letter == 4 && from.node == STRANGER;
         let name = if is_own { own_name } else { char::from(b'a' + letter).to_string() };
         let hello = Hello {
@@ -137,7 +135,7 @@ impl Forger {
             reply: input.flag().then_some(HelloReply { boot, round: 0, verdict }),
         };
         let body = EnvelopeBody::Hello(Box::new(hello));
-        parts(&body.seal(replica.address(), STRANGER, Incarnation::default())).1
+        parts(&body.seal(core.address(), STRANGER, Incarnation::default())).1
     }
 
     /// Writes commands that a follower forwards to the leader.
@@ -158,8 +156,8 @@ impl Forger {
 }
 
 /// Returns a number close to the replica's term, one of its log indexes or its first request id.
-fn plausible_number(input: &mut CaseReader<'_>, replica: &Replica) -> u64 {
-    let status = replica.status();
+fn plausible_number(input: &mut CaseReader<'_>, core: &NodeCore) -> u64 {
+    let status = core.status();
     let byte = input.byte();
     let base = match byte >> 5 {
         0 => 0,
@@ -180,21 +178,21 @@ fn plausible_number(input: &mut CaseReader<'_>, replica: &Replica) -> u64 {
 fn write_raft_message(
     forger: &Forger,
     input: &mut CaseReader<'_>,
-    replica: &Replica,
+    core: &NodeCore,
     body: &mut BytesMut,
 ) {
     let kind = input.byte() % 11;
     body.put_u8(kind);
-    body.put_u64_le(plausible_number(input, replica));
+    body.put_u64_le(plausible_number(input, core));
     let mut numbers = |count: usize, body: &mut BytesMut| {
         for _ in 0..count {
-            body.put_u64_le(plausible_number(input, replica));
+            body.put_u64_le(plausible_number(input, core));
         }
     };
     match kind {
         1 => {
             numbers(3, body);
-            write_entries(forger, input, replica, body);
+            write_entries(forger, input, core, body);
         }
         2 => {
             numbers(4, body);
@@ -222,13 +220,13 @@ fn write_raft_message(
 fn write_entries(
     forger: &Forger,
     input: &mut CaseReader<'_>,
-    replica: &Replica,
+    core: &NodeCore,
     body: &mut BytesMut,
 ) {
     let count = input.below(5);
     body.put_u32_le(u32::try_from(count).unwrap());
     for _ in 0..count {
-        body.put_u64_le(plausible_number(input, replica));
+        body.put_u64_le(plausible_number(input, core));
         let data = match input.byte() % 4 {
             0 => Bytes::new(),
             1 => command(input, &forger.addresses[1]),
@@ -278,14 +276,14 @@ fn write_configuration(forger: &Forger, input: &mut CaseReader<'_>, body: &mut B
 fn write_snapshot_offer(
     forger: &Forger,
     input: &mut CaseReader<'_>,
-    replica: &Replica,
+    core: &NodeCore,
     body: &mut BytesMut,
 ) {
     for _ in 0..4 {
-        body.put_u64_le(plausible_number(input, replica));
+        body.put_u64_le(plausible_number(input, core));
     }
     write_configuration(forger, input, body);
-    body.put_u64_le(plausible_number(input, replica));
+    body.put_u64_le(plausible_number(input, core));
     body.put_u64_le(input.number());
 }
 

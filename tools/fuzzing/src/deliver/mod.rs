@@ -225,12 +225,12 @@ impl FuzzedCluster {
             // if it has recently heard from a leader.
             let ticks = self
                 .members
-                .inspect(other, |replica| replica.inspector().ticks_until_vote())
+                .inspect(other, |core| core.inspector().ticks_until_vote())
                 .unwrap_or_default();
             (0..ticks).for_each(|_| self.run_and_check(|members| members.tick(other)));
         }
         for _ in 0..ELECTION_TICKS {
-            let role = self.members.inspect(member, |replica| replica.status().role);
+            let role = self.members.inspect(member, |core| core.status().role);
             if role.is_none_or(|role| role == RaftRole::Leader) {
                 return;
             }
@@ -307,7 +307,7 @@ impl FuzzedCluster {
             step::FORGE => {
                 let addresses = [0, 1, 2].map(|at| self.members.address(at).unwrap());
                 let forger = Forger { addresses, to: member };
-                let forged = self.members.inspect(member, |replica| forger.forge(input, replica));
+                let forged = self.members.inspect(member, |core| forger.forge(input, core));
                 let Some(forged) = forged.flatten().filter(|_| !self.is_isolated[member]) else {
                     return;
                 };

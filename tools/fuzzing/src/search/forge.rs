@@ -5,8 +5,8 @@
 use super::super::input::CaseReader;
 use super::super::members::CLUSTER;
 use quorate::internals::{
-    Answer, BootId, ClusterView, Contact, Input, JoinRequest, MemberInput, NodeReport, Probe,
-    Replica, SearchInput, SearchMessage, ViewMember,
+    Answer, BootId, ClusterView, Contact, Input, JoinRequest, MemberInput, NodeCore, NodeReport,
+    Probe, SearchInput, SearchMessage, ViewMember,
 };
 use quorate::{ClusterId, FormatRange, Incarnation, Index, NodeId};
 
@@ -30,13 +30,13 @@ impl ForgedSearch {
     /// Returns `None` if the message is invalid. A node never passes such a message to its replica.
     pub(in super::super) fn new(
         input: &mut CaseReader<'_>,
-        replica: &Replica,
+        core: &NodeCore,
         asked: Option<&Probe>,
     ) -> Option<Self> {
         let (places, shape) = (usize::from(input.byte()), input.byte());
         let (name, address) = (TEXTS[places % 4], TEXTS[(places + places / 4) % 4]);
         let from = Contact { name: name.to_owned(), address: address.to_owned() };
-        let sender = report(input, replica);
+        let sender = report(input, core);
         let message = if shape & 1 == 0 {
             let id = NodeId::new(input.number());
             let incarnation = match input.number() {
@@ -60,7 +60,7 @@ impl ForgedSearch {
         } else {
             let nonce = asked.map_or(0, |probe| probe.nonce) ^ u64::from(shape == 0xff);
             let join = asked.and_then(|probe| probe.join).filter(|_| shape & 4 == 0);
-            let view = (shape & 2 == 0).then(|| view(input, replica, join));
+            let view = (shape & 2 == 0).then(|| view(input, core, join));
             let refusal = (shape & 8 != 0).then(|| "refused".to_owned());
             // The nonce is valid only for the target of the probe.
             let other = TEXTS[(places + usize::from(shape >> 4)) % 4];
@@ -77,14 +77,14 @@ impl ForgedSearch {
         };
         let opened = SearchMessage::open(&from, &message.seal()).ok()?;
         assert_eq!(opened, message);
-        Some(Self::of(from, message, replica))
+        Some(Self::of(from, message, core))
     }
 
     /// Wraps a message, and removes the receiver's secrets from it if the sender is a stranger.
-    pub(super) fn of(from: Contact, mut message: SearchMessage, replica: &Replica) -> Self {
-        let known = replica.inspector().known_view();
+    pub(super) fn of(from: Contact, mut message: SearchMessage, core: &NodeCore) -> Self {
+        let known = core.inspector().known_view();
         let is_sender = |it: &ViewMember| it.name == from.name && it.address == from.address;
-        let applied = replica.machine().members().view();
+        let applied = core.machine().members().view();
         let is_from_stranger = !known.members.iter().chain(&applied.members).any(is_sender);
         if let SearchMessage::Answer(Answer { view: Some(view), .. }) = &mut message {
             view.secrets.retain(|secret| !is_from_stranger || !known.secrets.contains(secret));
@@ -98,11 +98,11 @@ impl ForgedSearch {
 }
 
 /// Returns a node report. Zero bytes describe a member of an open cluster that has a leader.
-fn report(input: &mut CaseReader<'_>, replica: &Replica) -> NodeReport {
+fn report(input: &mut CaseReader<'_>, core: &NodeCore) -> NodeReport {
     let (flags, choice) = (input.byte(), input.byte());
-    let own = Some(replica.address().cluster).filter(|it| it.get() != 0).unwrap_or(CLUSTER).get();
+    let own = Some(core.address().cluster).filter(|it| it.get() != 0).unwrap_or(CLUSTER).get();
     let cluster = [own, own.wrapping_sub(1), own.wrapping_add(1), 0][usize::from(choice % 4)];
-    let known = replica.inspector().known_view().members.get(usize::from(choice >> 2 & 3));
+    let known = core.inspector().known_view().members.get(usize::from(choice >> 2 & 3));
     let boot = BootId { count: u32::from(choice >> 4 & 3), random: u32::from(choice >> 6) };
     NodeReport {
         token: if flags & 0x0f == 0x0f { "other" } else { TOKEN }.to_owned(),
@@ -118,8 +118,8 @@ fn report(input: &mut CaseReader<'_>, replica: &Replica) -> NodeReport {
 }
 
 /// Returns a modified copy of the receiver's view. The copy accepts the request `join`, if any.
-fn view(input: &mut CaseReader<'_>, replica: &Replica, join: Option<JoinRequest>) -> ClusterView {
-    let mut view = replica.inspector().known_view().clone();
+fn view(input: &mut CaseReader<'_>, core: &NodeCore, join: Option<JoinRequest>) -> ClusterView {
+    let mut view = core.inspector().known_view().clone();
     view.version = Index::new(view.version.get().wrapping_add(input.number()));
     view.members.truncate(view.members.len().saturating_sub(input.below(4)));
     for _ in 0..input.below(4) {

@@ -26,7 +26,7 @@ use super::input::CaseReader;
 use super::members::{CLUSTER, VOTERS, genesis, incarnation};
 use quorate::internals::{
     Answer, ClusterView, Contact, ErrorKind, Genesis, Input, Instant, MAX_CHANGES, MemberInput,
-    MemberPlan, NodeIdentity, OldFiles, OpenedMember, Output, Probe, Replica, SearchInput,
+    MemberPlan, NodeCore, NodeIdentity, OldFiles, OpenedMember, Output, Probe, SearchInput,
     SearchMessage, SecretSeed, checksum, create, open,
 };
 use quorate::members::MemberState;
@@ -116,7 +116,7 @@ pub(super) fn check_bytes(data: &[u8]) {
                     );
                 }
             }
-            node.deliver(ForgedSearch::of(from.clone(), message, node.replica()));
+            node.deliver(ForgedSearch::of(from.clone(), message, node.core()));
             node.pass_time(ROUND);
         }
         node.finish();
@@ -124,8 +124,8 @@ pub(super) fn check_bytes(data: &[u8]) {
 }
 
 /// Returns the parts of a member that a stranger must not change.
-pub(super) fn observe(replica: &Replica) -> (MemberState, Term, Index, usize, ClusterView) {
-    let (status, view) = (replica.status(), replica.inspector().known_view().clone());
+pub(super) fn observe(core: &NodeCore) -> (MemberState, Term, Index, usize, ClusterView) {
+    let (status, view) = (core.status(), core.inspector().known_view().clone());
     (status.state, status.term, status.last_index, status.pending_writes, view)
 }
 
@@ -192,7 +192,7 @@ impl LoneNode {
                 self.handle(MemberInput::Search(report).into());
             }
             _ => {
-                let forged = ForgedSearch::new(input, self.replica(), self.asked.as_ref());
+                let forged = ForgedSearch::new(input, self.core(), self.asked.as_ref());
                 forged.into_iter().for_each(|forged| self.deliver(forged));
             }
         }
@@ -203,14 +203,14 @@ impl LoneNode {
             [FirstStage::SoleVoter, FirstStage::Starting].contains(&self.first_stage);
         // Skip the check if the node's view is empty, because such a node trusts its seeds. A
         // forged message from a member can empty the view.
-        let has_view = !self.replica().inspector().known_view().members.is_empty();
+        let has_view = !self.core().inspector().known_view().members.is_empty();
         let is_harmless =
             forged.is_from_stranger && !self.has_autopilot && is_in_open_cluster && has_view;
-        let before = observe(self.replica());
+        let before = observe(self.core());
         self.answered = None;
         self.handle(forged.into_input());
         if is_harmless {
-            assert_eq!(observe(self.replica()), before, "a stranger has changed a member");
+            assert_eq!(observe(self.core()), before, "a stranger has changed a member");
             let reveals = |it: &Answer| it.view.is_some() || it.sender.member.is_some();
             assert!(!self.answered.as_ref().is_some_and(reveals), "{:?}", self.answered);
         }
@@ -225,8 +225,8 @@ impl LoneNode {
     fn handle(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
-            self.member.driver.replica.handle(self.now, input).unwrap();
-            while let Some(output) = self.member.driver.replica.poll().unwrap() {
+            self.member.driver.core.handle(self.now, input).unwrap();
+            while let Some(output) = self.member.driver.core.poll().unwrap() {
                 inputs.extend(self.execute(output));
             }
             while let Some(job) = (!self.holds_jobs).then(|| self.jobs.pop_front()).flatten() {
@@ -261,7 +261,7 @@ impl LoneNode {
         self.pass_time(ROUND);
         let Self { member, config, disk, first_stage, now, .. } = self;
         let (address, is_member) =
-            (*member.driver.replica.address(), member.driver.replica.inspector().is_member());
+            (*member.driver.core.address(), member.driver.core.inspector().is_member());
         drop(member);
         let had_state = first_stage.genesis().is_some_and(|genesis| !genesis.members.is_empty());
         if had_state && is_member && address.incarnation != incarnation(VOTERS[0]) {
@@ -273,8 +273,8 @@ impl LoneNode {
         assert!(!is_member || reopened.incarnation == address.incarnation);
     }
 
-    fn replica(&self) -> &Replica {
-        &self.member.driver.replica
+    fn core(&self) -> &NodeCore {
+        &self.member.driver.core
     }
 }
 

@@ -23,7 +23,7 @@ pub(in super::super) fn samples() -> [(String, Bytes); 3] {
         ("refusal", [2, 11, 0, 0, 0, 0]),
     ];
     cases.map(|(name, case)| {
-        let forged = ForgedSearch::new(&mut CaseReader::new(&case), node.replica(), None);
+        let forged = ForgedSearch::new(&mut CaseReader::new(&case), node.core(), None);
         (format!("search-{name}"), forged.unwrap().message.seal())
     })
 }
@@ -41,7 +41,7 @@ fn an_accepting_answer_moves_only_a_node_that_may_join_its_cluster() {
     ] {
         for (cluster, joins) in [(0, joins_own), (2, joins_other)] {
             let mut node = LoneNode::open(stage, true);
-            assert_eq!(node.replica().status().state, state);
+            assert_eq!(node.core().status().state, state);
             let before = node.disk.paths();
             answer(&mut node, 0, cluster);
             assert_eq!(node.disk.paths(), before, "{stage:?}: no leader has accepted the node");
@@ -50,9 +50,9 @@ fn an_accepting_answer_moves_only_a_node_that_may_join_its_cluster() {
             answer(&mut node, 0, cluster);
             assert_eq!(asked.is_some(), joins, "{stage:?}");
             let expected = asked.map_or(incarnation(VOTERS[0]), |join| join.incarnation);
-            let is_member = node.replica().inspector().is_member();
+            let is_member = node.core().inspector().is_member();
             assert_eq!(is_member, joins || stage != FirstStage::Damaged, "{stage:?}");
-            assert!(!is_member || node.replica().address().incarnation == expected, "{stage:?}");
+            assert!(!is_member || node.core().address().incarnation == expected, "{stage:?}");
             node.finish();
         }
     }

@@ -22,7 +22,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
-use quorate::internals::{Instant, ManagedLease, Replica, deadline};
+use quorate::internals::{Instant, ManagedLease, NodeCore, deadline};
 use quorate::{Index, LeaseId, NodeId, Term};
 
 /// The leases of all clients, and the deadlines that their holders rely on.
@@ -224,9 +224,9 @@ impl Leases {
 pub struct LeaseChecker(pub Arc<Mutex<Leases>>);
 
 impl LeaseChecker {
-    fn on_iteration(&self, node: NodeId, replica: &Replica, clocks: Clocks<'_>) -> CheckOutcome {
-        let leases = replica.machine().leases();
-        let (applied, term) = replica.machine().applied();
+    fn on_iteration(&self, node: NodeId, core: &NodeCore, clocks: Clocks<'_>) -> CheckOutcome {
+        let leases = core.machine().leases();
+        let (applied, term) = core.machine().applied();
         let all = || (clocks.true_time(), clocks.all().collect());
         // Treat an expired lease as ended: it is unusable even if it is not deleted yet.
         let exists = |lease| leases.get(lease).is_some_and(|lease| leases.is_alive(lease));
@@ -241,7 +241,7 @@ impl Checker for LeaseChecker {
 
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
         // Skip clusters that are not open: their log indexes are unrelated to the recorded leases.
-        let shown = event.replica().filter(|(_, replica)| is_open(replica));
-        shown.map_or(Ok(()), |(node, replica)| self.on_iteration(node, replica, clocks))
+        let shown = event.core().filter(|(_, core)| is_open(core));
+        shown.map_or(Ok(()), |(node, core)| self.on_iteration(node, core, clocks))
     }
 }

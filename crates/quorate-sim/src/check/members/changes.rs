@@ -3,26 +3,28 @@
 use super::{CheckOutcome, MembersChecker};
 use quorate::NodeId;
 use quorate::internals::{
-    ConfState, Entry, EntryKind, LogPosition, MemberChange, RaftRole, Replica,
+    ConfState, Entry, EntryKind, LogPosition, MemberChange, NodeCore, RaftRole,
 };
 
 impl MembersChecker {
     /// Checks that a leader is a voter, and checks the changes that it appended after `last`.
-    pub(super) fn check_leader(&self, replica: &Replica, last: LogPosition) -> CheckOutcome {
-        let (id, view) = (replica.address().node, replica.inspect());
+    pub(super) fn check_leader(&self, core: &NodeCore, last: LogPosition) -> CheckOutcome {
+        let Some(view) = core.inspect() else { return Ok(()) };
+        let id = core.address().node;
         if view.log.role != RaftRole::Leader {
             return Ok(());
         }
-        if !view.conf.is_voter(id) && !replica.inspector().active_conf().is_voter(id) {
+        if !view.conf.is_voter(id) && !core.inspector().active_conf().is_voter(id) {
             return Err(format!("invariant 8: member {id} leads, but is not a voter"));
         }
         let is_change = |it: &&Entry| it.kind == EntryKind::ConfChange && it.term == view.log.term;
         let mut new = view.log.entries.iter_from(last.index.next().get()).filter(is_change);
-        new.try_for_each(|entry| self.check_proposal(replica, entry))
+        new.try_for_each(|entry| self.check_proposal(core, entry))
     }
 
-    fn check_proposal(&self, replica: &Replica, entry: &Entry) -> CheckOutcome {
-        let (id, view, index) = (replica.address().node, replica.inspect(), entry.index);
+    fn check_proposal(&self, core: &NodeCore, entry: &Entry) -> CheckOutcome {
+        let view = core.inspect().expect("a leader is a member");
+        let (id, index) = (core.address().node, entry.index);
         let mut open = view.log.entries.iter_from(view.log.commit.next().get());
         if open.any(|other| other.kind == EntryKind::ConfChange && other.index < index) {
             return Err(format!("invariant 1: change {index} follows an uncommitted change"));
@@ -34,7 +36,7 @@ impl MembersChecker {
         if view.term(view.log.commit) != Some(view.log.term) {
             return Err(format!("invariant 1: change {index} precedes the first commit of a term"));
         }
-        let Some(pending) = replica.machine().members().pending() else {
+        let Some(pending) = core.machine().members().pending() else {
             return Err(format!("invariant 1: change {index} has no request"));
         };
         let voters = pending.voters(view.conf);

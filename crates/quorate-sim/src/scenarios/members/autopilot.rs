@@ -126,7 +126,7 @@ fn a_rolling_update_with_empty_disks_keeps_all_data() {
     it.put("a", 3);
     for name in ["a", "b", "c", "a"] {
         it.join(name, name).unwrap();
-        it.wait_until(|| it.satisfies(name, |replica| replica.status().is_ready));
+        it.wait_until(|| it.satisfies(name, |core| core.status().is_ready));
     }
     let read = it.block_on(it.store("a").unwrap().get("key")).unwrap().unwrap();
     assert_eq!(read.kv.unwrap().value(), b"2");
@@ -173,7 +173,7 @@ fn a_rolling_replacement_with_new_names_keeps_the_quorum() {
                 it.switch_off(old).unwrap();
             }
             it.join(new, new).unwrap();
-            it.wait_until(|| it.satisfies(new, |replica| replica.status().is_ready));
+            it.wait_until(|| it.satisfies(new, |core| core.status().is_ready));
             it.switch_off(old).unwrap();
             it.put(new, 1);
         }

@@ -90,7 +90,7 @@ fn a_member_heals_from_an_empty_disk_and_from_both_kinds_of_copies() {
             restart_c_with_disk(&scenario, &copy.unwrap_or_default());
             scenario.await_voter("c");
             assert!(scenario.id_of("c") != old && scenario.list("c").get(old).is_none());
-            assert_eq!(scenario.inspect("c", |replica| replica.status().healings), 1);
+            assert_eq!(scenario.inspect("c", |core| core.status().healings), 1);
             scenario.restart("c");
             scenario.settle_with_voters("a b c");
         }

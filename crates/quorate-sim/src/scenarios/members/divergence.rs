@@ -13,7 +13,7 @@ impl MemberScenario {
     /// Puts a key on one member only, and removes the checkers that require equal states.
     fn corrupt(&self, name: &str, value: &str) {
         self.with_machine(name, |node| {
-            node.running_mut().unwrap().driver.replica.corrupt_state(b"wrong", value.as_bytes());
+            node.running_mut().unwrap().driver.core.corrupt_state(b"wrong", value.as_bytes());
         })
         .unwrap();
         let (position, mut world) = (self.position(name).unwrap(), self.shared.world.lock());
@@ -22,7 +22,7 @@ impl MemberScenario {
     }
 
     fn has_alarm(&self, name: &str) -> bool {
-        self.inspect(name, |replica| replica.status().divergence_alarm)
+        self.inspect(name, |core| core.status().divergence_alarm)
     }
 
     fn ids(&self) -> [NodeId; 3] {
@@ -32,7 +32,7 @@ impl MemberScenario {
     /// Waits until a new check has found the state of a member at all voters.
     #[track_caller]
     fn await_passed_check(&self, name: &str) {
-        let applied = self.inspect(name, |replica| replica.status().applied);
+        let applied = self.inspect(name, |core| core.status().applied);
         self.wait_until(|| self.satisfies(name, |it| it.status().checked_index > applied));
     }
 
@@ -139,16 +139,16 @@ fn a_diverged_leader_sends_no_snapshot() {
 #[test]
 fn a_check_that_times_out_is_reported_and_does_not_pass() {
     let it = MemberScenario::with(3, with_checks);
-    let status = || it.inspect("a", quorate::internals::Replica::status);
+    let status = || it.inspect("a", quorate::internals::NodeCore::status);
     it.await_passed_check("a");
     let passed = status().checked_index;
-    assert_eq!(status().incomplete_checks, 0);
+    assert_eq!(status().counters.incomplete_checks, 0);
     it.crash("c").unwrap();
-    it.wait_until(|| status().incomplete_checks == 1);
+    it.wait_until(|| status().counters.incomplete_checks == 1);
     assert!(status().checked_index == passed && !status().divergence_alarm);
     // One voter against another is no majority.
     it.corrupt("b", "1");
-    it.wait_until(|| status().incomplete_checks == 2);
+    it.wait_until(|| status().counters.incomplete_checks == 2);
     it.advance(ELECTION);
     assert!(it.has_alarm("a") && it.has_alarm("b"));
     assert_eq!(it.state("b").unwrap(), MemberState::Active);
@@ -195,12 +195,12 @@ fn a_crash_during_garbage_collection_keeps_the_hashes_equal() {
     it.put("a", 40);
     let store = it.store("a").unwrap();
     let deleted = it.block_on(store.delete("key")).unwrap().unwrap().header.revision;
-    let versions = || it.inspect("c", |replica| replica.machine().mvcc().stats().versions);
+    let versions = || it.inspect("c", |core| core.machine().mvcc().stats().versions);
     it.advance(HEARTBEAT);
     let all = versions();
     it.spawn(async move { drop(store.compact(deleted).await) });
     it.wait_until(|| versions() < all);
-    assert!(it.satisfies("c", |replica| replica.status().collected < Some(deleted)));
+    assert!(it.satisfies("c", |core| core.status().collected < Some(deleted)));
     it.restart("c");
     ["a", "b", "c"].into_iter().for_each(|name| it.await_passed_check(name));
     it.settle_with_voters("a b c");

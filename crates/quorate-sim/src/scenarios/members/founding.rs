@@ -17,7 +17,7 @@ impl MemberScenario {
     }
 
     fn cluster_of(&self, name: &str) -> ClusterId {
-        self.inspect(name, |replica| replica.address().cluster)
+        self.inspect(name, |core| core.address().cluster)
     }
 
     #[track_caller]
@@ -53,7 +53,7 @@ fn a_cluster_serves_nothing_until_a_majority_of_its_replicas_vote() {
     let it = MemberScenario::unfounded(5, |config| config);
     ["c", "d", "e"].into_iter().for_each(|name| it.crash(name).unwrap());
     it.found_at("a").unwrap();
-    it.wait_until(|| it.satisfies("b", |replica| replica.machine().conf().voters.len() == 2));
+    it.wait_until(|| it.satisfies("b", |core| core.machine().conf().voters.len() == 2));
     for name in ["a", "b"] {
         let store = it.store(name).unwrap();
         let error = it.block_on(store.put("key", "1")).unwrap().unwrap_err();
@@ -226,10 +226,8 @@ fn a_disk_is_wiped_at_each_step_of_the_founding() {
     for entries in 1.. {
         let it = MemberScenario::unfounded(3, |config| config);
         it.found_at("a").unwrap();
-        it.wait_until(|| {
-            it.inspect("a", |replica| replica.inspect().last().index.get() >= entries)
-        });
-        let was_complete = it.inspect("a", |replica| replica.machine().conf().voters.len() == 3);
+        it.wait_until(|| it.inspect("a", |core| core.status().last_index.get() >= entries));
+        let was_complete = it.inspect("a", |core| core.machine().conf().voters.len() == 3);
         it.wipe("c").unwrap();
         it.start_and_wait("c");
         it.advance(ELECTION * 5);

@@ -34,14 +34,14 @@ fn damaged_files_stay_in_place_until_a_quorum_has_agreed() {
     let (old, before, log) = (it.id_of("c"), it.files("c"), it.contents("c", ".wal"));
     it.start_and_wait("c");
     // Let the leader receive the request from `c`, then cut the link so that it cannot commit.
-    it.wait_until(|| it.satisfies("a", |replica| replica.inspector().pending_writes() > 0));
+    it.wait_until(|| it.satisfies("a", |core| core.inspector().pending_writes() > 0));
     it.cut_and_drop("a", "b");
     it.advance(ELECTION * 10);
     assert_eq!(it.state("c").unwrap(), MemberState::Healing);
     assert!(it.files("c") == before);
     it.settle_with_voters("a b c");
     assert!(it.id_of("c") != old && it.contents("c", ".wal.aside-") == log);
-    assert_eq!(it.inspect("c", |replica| replica.status().healings), 1);
+    assert_eq!(it.inspect("c", |core| core.status().healings), 1);
 }
 
 /// BST-22

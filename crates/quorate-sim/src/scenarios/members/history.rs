@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate::internals::{Output, Record, Replica};
+use quorate::internals::{NodeCore, Output, Record};
 use quorate::members::MemberState;
 use quorate::txn::Branch;
 use quorate::{Compare, Config, Op, Result};
@@ -39,7 +39,7 @@ impl MemberScenario {
 
     /// Writes small values until all running members have only stubs of the large ones.
     fn evict_all(&self) {
-        let has_values = |replica: &Replica| replica.machine().mvcc().value_bytes() > 0;
+        let has_values = |core: &NodeCore| core.machine().mvcc().value_bytes() > 0;
         self.advance(HEARTBEAT);
         while self.names().iter().any(|name| self.satisfies(name, has_values)) {
             self.put("a", 1);
@@ -48,7 +48,7 @@ impl MemberScenario {
     }
 
     fn compact_all(&self) {
-        let revision = self.inspect("a", |replica| replica.machine().mvcc().revision());
+        let revision = self.inspect("a", |core| core.machine().mvcc().revision());
         self.block_on(self.store("a").unwrap().compact(revision).physical()).unwrap().unwrap();
     }
 
@@ -288,7 +288,7 @@ fn a_backlog_of_entries_that_wait_for_the_disk_drains() {
         });
     }
     scenario.advance(ELECTION);
-    let revision = |name| scenario.inspect(name, |replica| replica.machine().mvcc().revision());
+    let revision = |name| scenario.inspect(name, |core| core.machine().mvcc().revision());
     assert_eq!(*succeeded.lock(), WRITES, "the majority does not wait for the slow member");
     assert!(revision("c").get() + WRITES / 2 < revision("a").get());
     scenario.wait_until(|| revision("c") == revision("a"));
@@ -318,7 +318,7 @@ fn a_member_heals_if_the_leader_has_freed_the_value_of_its_next_entry() {
     scenario.start_and_wait("c");
     scenario.await_state("c", MemberState::Healing);
     scenario.assert_obstacle("c", "a committed entry cannot be applied");
-    let has_key = |it: &Replica| it.machine().snapshot().history().records().any(is_k);
+    let has_key = |it: &NodeCore| it.machine().snapshot().history().records().any(is_k);
     assert!(scenario.satisfies("c", has_key), "the entry was applied without its value");
     scenario.await_voter("c");
     scenario.start_and_wait("e");

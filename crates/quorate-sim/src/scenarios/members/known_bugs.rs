@@ -5,7 +5,7 @@ use super::{
     without_autopilot,
 };
 use crate::{Builder, Seed};
-use quorate::internals::{RaftRole, Replica};
+use quorate::internals::{NodeCore, RaftRole};
 use quorate::members::{MemberRole, MemberState};
 
 /// tikv/pd#11236
@@ -17,9 +17,8 @@ fn members_that_never_start_do_not_delay_writes() {
         scenario.finish(scenario.at("a").invite(name, name)).unwrap();
         assert_eq!(scenario.list("a").named(name).unwrap().role, MemberRole::Invited);
     }
-    scenario.wait_until(|| {
-        scenario.satisfies("a", |replica| replica.machine().members().iter().len() == 1)
-    });
+    scenario
+        .wait_until(|| scenario.satisfies("a", |core| core.machine().members().iter().len() == 1));
     assert!(*longest.lock() < HEARTBEAT / 10, "{longest:?}");
     scenario.settle_with_voters("a");
 }
@@ -35,7 +34,7 @@ fn isolate_leader_during_removal(scenario: &MemberScenario) {
     scenario.isolate("a").unwrap();
     scenario.wait_until(|| scenario.satisfies("b", leads) || scenario.satisfies("c", leads));
     scenario.advance(ELECTION * 3);
-    assert!(scenario.satisfies("b", |replica| replica.machine().members().pending().is_none()));
+    assert!(scenario.satisfies("b", |core| core.machine().members().pending().is_none()));
 }
 
 /// openraft#1808
@@ -50,7 +49,7 @@ fn a_snapshot_replaces_an_uncommitted_change_in_a_lagging_log() {
     assert!(scenario.satisfies("a", has_uncommitted_change));
     scenario.heal();
     scenario.wait_until(|| {
-        scenario.satisfies("a", |replica| replica.inspector().counters().installed_snapshots > 0)
+        scenario.satisfies("a", |core| core.inspector().counters().installed_snapshots > 0)
     });
     assert_eq!(scenario.voters("a"), "a b c d");
     scenario.restart("a");
@@ -98,9 +97,9 @@ fn a_leader_crashes_before_it_replicates_its_own_removal() {
 /// openraft#1351
 #[test]
 fn adding_and_removing_a_member_at_once_ends_outside_a_joint_state() {
-    let is_promoting = |replica: &Replica| {
-        let pending = replica.machine().members().pending();
-        pending.is_some_and(|change| change.voters(replica.machine().conf()).len() == 4)
+    let is_promoting = |core: &NodeCore| {
+        let pending = core.machine().members().pending();
+        pending.is_some_and(|change| change.voters(core.machine().conf()).len() == 4)
     };
     let scenario = MemberScenario::new(3);
     scenario.invite("a", "d");
@@ -124,14 +123,14 @@ fn a_member_that_is_added_again_never_elects_itself_by_an_old_configuration() {
     scenario.remove("b", "a");
     scenario.invite("b", "a");
     scenario.wait_until(|| {
-        scenario.satisfies("a", |replica| replica.inspector().counters().installed_snapshots > 0)
+        scenario.satisfies("a", |core| core.inspector().counters().installed_snapshots > 0)
     });
     scenario.isolate("a").unwrap();
     scenario.put("b", 10);
-    let applied = |name| scenario.inspect(name, |replica| replica.machine().applied());
+    let applied = |name| scenario.inspect(name, |core| core.machine().applied());
     assert!(applied("a") < applied("b"));
     scenario.restart("a");
-    let campaigns = |replica: &Replica| replica.status().role != RaftRole::Follower;
+    let campaigns = |core: &NodeCore| core.status().role != RaftRole::Follower;
     assert!(!scenario.run_until(ELECTION * 10, |_| scenario.satisfies("a", campaigns)).unwrap());
     scenario.heal();
     scenario.await_voter("a");
@@ -168,7 +167,7 @@ fn a_slow_joiner_does_not_remove_itself_because_of_older_entries() {
     scenario.cut("a", "c").unwrap();
     scenario.cut("b", "c").unwrap();
     scenario.invite("a", "d");
-    let snapshot = scenario.inspect("a", |replica| replica.status().snapshot_index);
+    let snapshot = scenario.inspect("a", |core| core.status().snapshot_index);
     assert!(snapshot.get() > 1 && snapshot < scenario.list("a").version);
     scenario.cut("d", "a").unwrap();
     scenario.cut("d", "b").unwrap();
@@ -236,7 +235,7 @@ fn the_members_of_an_old_snapshot_are_not_newer_than_the_live_ones() {
     scenario.put("a", 20);
     scenario.isolate("c").unwrap();
     scenario.restart("c");
-    assert!(scenario.inspect("c", |replica| replica.status().snapshot_index) > version);
+    assert!(scenario.inspect("c", |core| core.status().snapshot_index) > version);
     assert_eq!(scenario.list("c").version, version);
     scenario.finish(scenario.at("a").invite_learner("d", "d")).unwrap();
     scenario.heal();
@@ -250,7 +249,7 @@ fn a_snapshot_right_after_a_change_contains_it() {
     let scenario = MemberScenario::with(3, |config| with_snapshots(config).snapshot_count(1));
     // A snapshot is due when the log is as large as the state, so keep changing the members until a
     // snapshot directly follows a change.
-    let snapshot = || scenario.inspect("a", |replica| replica.status().snapshot_index);
+    let snapshot = || scenario.inspect("a", |core| core.status().snapshot_index);
     let is_right_after_a_change = |round: &u32| {
         scenario.put("a", u64::from(round % 5));
         let (members, id) = (scenario.at("b"), scenario.id_of("c"));
@@ -263,7 +262,7 @@ fn a_snapshot_right_after_a_change_contains_it() {
     let round = (0..100).find(is_right_after_a_change).unwrap();
     let (index, voters) = (snapshot(), if round.is_multiple_of(2) { "a b" } else { "a b c" });
     scenario.restart("a");
-    assert_eq!(scenario.inspect("a", |replica| replica.inspect().log.base.index), index);
+    assert_eq!(scenario.inspect("a", |core| core.inspect().unwrap().log.base.index), index);
     assert_eq!(scenario.voters("a"), voters);
     scenario.settle_with_voters(voters);
 }
@@ -310,11 +309,10 @@ fn a_joiner_that_is_killed_between_any_two_steps_finishes_the_join() {
             (
                 operations,
                 scenario.state("d").ok(),
-                scenario.inspect("a", |replica| replica.machine().applied()),
+                scenario.inspect("a", |core| core.machine().applied()),
             )
         };
-        let is_done =
-            || scenario.satisfies("d", |replica| replica.machine().conf().voters.len() == 4);
+        let is_done = || scenario.satisfies("d", |core| core.machine().conf().voters.len() == 4);
         for _ in 0..steps {
             let before = progress();
             scenario.wait_until(|| progress() != before);

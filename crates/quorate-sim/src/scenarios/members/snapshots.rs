@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate::internals::Replica;
+use quorate::internals::NodeCore;
 use quorate::{Config, KeyRange, Op};
 
 use super::{ELECTION, MemberScenario, with_snapshots};
@@ -25,8 +25,8 @@ fn put_keys(scenario: &MemberScenario) {
     }
 }
 
-fn has_unfinished_command(replica: &Replica) -> bool {
-    replica.machine().unfinished_since().is_some()
+fn has_unfinished_command(core: &NodeCore) -> bool {
+    core.machine().unfinished_since().is_some()
 }
 
 /// SEL-14. The leader has discarded old entries, and has no snapshot that covers them.
@@ -62,13 +62,13 @@ fn a_caller_gets_no_partial_response_if_its_member_installs_a_snapshot_during_it
         *slot.lock() = Some(response);
     });
     scenario.wait_until(|| scenario.satisfies("a", has_unfinished_command));
-    let first_step = scenario.inspect("a", |replica| replica.machine().applied().0);
+    let first_step = scenario.inspect("a", |core| core.machine().applied().0);
     // This put waits for the transaction, but its log entry is large enough to trigger a snapshot.
     let put = scenario.store("a").unwrap().put("large", vec![0; 500 << 10]);
     scenario.spawn(async move { drop(put.await) });
     scenario.wait_until(|| {
-        scenario.satisfies("a", |replica| {
-            replica.inspector().retained_log().snapshot_index > first_step
+        scenario.satisfies("a", |core| {
+            core.inspector().retained_log().unwrap().snapshot_index > first_step
         })
     });
     scenario.crash("b").unwrap();
@@ -85,8 +85,9 @@ fn the_transfer_to_a_member_ends_when_the_member_is_removed() {
     let scenario = MemberScenario::with(3, with_snapshots);
     scenario.put("a", 20);
     scenario.invite("a", "d");
-    let transfers =
-        || scenario.inspect("a", |replica| replica.inspector().retained_log().outgoing_transfers);
+    let transfers = || {
+        scenario.inspect("a", |core| core.inspector().retained_log().unwrap().outgoing_transfers)
+    };
     scenario.wait_until(|| transfers() == 1);
     scenario.cut_and_drop("a", "d");
     scenario.remove("a", "d");

@@ -4,7 +4,7 @@ use super::{ELECTION, MemberScenario, with_snapshots, without_autopilot};
 use crate::rng::{Seed, SimRng};
 use crate::world::stranger::Stranger;
 use quorate::NodeId;
-use quorate::internals::{EnvelopeAddress, EnvelopeBody, Hello, Replica};
+use quorate::internals::{EnvelopeAddress, EnvelopeBody, Hello, NodeCore};
 use quorate::members::MemberState;
 
 fn attack(it: &MemberScenario) {
@@ -23,7 +23,7 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
         with_snapshots(without_autopilot(config))
             .max_message_bytes(quorate::internals::MIN_MESSAGE_BYTES)
     });
-    let term = it.inspect("a", Replica::term);
+    let term = it.inspect("a", NodeCore::term);
     attack(&it);
     it.crash("c").unwrap();
     it.put("b", 20);
@@ -32,7 +32,7 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
     it.block_on(store.put("large", vec![0; 200 << 10])).unwrap().unwrap();
     it.block_on(store.get("key")).unwrap().unwrap();
     it.advance(ELECTION * 2);
-    assert_eq!(it.inspect("a", Replica::term), term);
+    assert_eq!(it.inspect("a", NodeCore::term), term);
     it.with_machine("c", |node| node.disk.set_capacity(Some(node.disk.used()))).unwrap();
     let (store, large) = (it.store("a").unwrap(), vec![0; 200 << 10]);
     (0..20).for_each(|_| drop(it.block_on(store.put("large", large.clone())).unwrap().unwrap()));
@@ -90,7 +90,7 @@ fn a_leaderless_member_ignores_views_from_a_former_member() {
     it.put("c", 2);
     it.settle().unwrap();
     ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
-    let view = || it.inspect("c", |replica| replica.inspector().known_view().clone());
+    let view = || it.inspect("c", |core| core.inspector().known_view().clone());
     let before = view();
     attack(&it);
     it.advance(ELECTION * 5);
@@ -130,7 +130,7 @@ fn a_member_reconnects_despite_forged_views_of_a_former_member() {
     it.crash("e").unwrap();
     attack(&it);
     it.start_and_wait("c");
-    assert_eq!(it.inspect("c", |replica| replica.inspector().known_view().secrets.len()), 2);
+    assert_eq!(it.inspect("c", |core| core.inspector().known_view().secrets.len()), 2);
     it.await_state("c", MemberState::Active);
     it.wait_for_leader().unwrap();
     it.put("c", 1);
@@ -145,7 +145,7 @@ fn a_stranger_cannot_block_an_unknown_id_at_a_member_without_a_leader() {
     let it = MemberScenario::new(3);
     ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
     it.restart("c");
-    let (victim, node) = (it.inspect("c", |replica| *replica.address()), NodeId::new(9));
+    let (victim, node) = (it.inspect("c", |core| *core.address()), NodeId::new(9));
     let position = it.position("c").unwrap();
     let (name, address) = ("a".to_owned(), "a".to_owned());
     let hello = EnvelopeBody::Hello(Box::new(Hello { name, address, ..Hello::default() }));

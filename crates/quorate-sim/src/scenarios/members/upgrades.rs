@@ -6,7 +6,7 @@ use super::{ELECTION, HEARTBEAT, MemberScenario, without_autopilot};
 use crate::world::process::{InterruptedIo, PowerFailure};
 use crate::{Builder, Seed};
 use quorate::internals::{
-    EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, RELEASE_AFTER_NEXT, Replica, TRIAL_FORMAT,
+    EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, NodeCore, RELEASE_AFTER_NEXT, TRIAL_FORMAT,
     encoded_raise, with_formats,
 };
 use quorate::members::MemberState;
@@ -85,16 +85,16 @@ impl MemberScenario {
 
     /// Delivers a hello in the name of a running member, after `change` has modified it.
     fn forge_hello(&self, from: &str, to: &str, change: impl FnOnce(&mut Hello)) {
-        let (sender, mut hello) = self.inspect(from, |replica| {
+        let (sender, mut hello) = self.inspect(from, |core| {
             let (name, address) = (from.to_owned(), from.to_owned());
-            let (boot, view) = (replica.inspector().boot(), replica.machine().members().view());
+            let (boot, view) = (core.inspector().boot(), core.machine().members().view());
             (
-                *replica.address(),
+                *core.address(),
                 Hello { name, address, boot, view, has_state: true, ..Hello::default() },
             )
         });
         change(&mut hello);
-        let receiver = self.inspect(to, |replica| *replica.address());
+        let receiver = self.inspect(to, |core| *core.address());
         let envelope =
             EnvelopeBody::Hello(Box::new(hello)).seal(&sender, receiver.node, receiver.incarnation);
         let position = self.position(to).unwrap();
@@ -120,13 +120,13 @@ impl MemberScenario {
     }
 }
 
-fn has_raise(replica: &Replica) -> bool {
-    let log = replica.inspect().log;
+fn has_raise(core: &NodeCore) -> bool {
+    let Some(log) = core.inspect().map(|view| view.log) else { return false };
     log.entries.iter().any(|it| it.kind == EntryKind::Normal && encoded_raise(&it.data).is_some())
 }
 
-fn has_risen(replica: &Replica) -> bool {
-    replica.status().format == TRIAL_FORMAT
+fn has_risen(core: &NodeCore) -> bool {
+    core.status().format == TRIAL_FORMAT
 }
 
 /// BST-26
@@ -218,7 +218,7 @@ fn an_earlier_announcement_of_the_old_release_cancels_the_raise() {
     it.cut_and_drop("a", "b");
     it.cut_and_drop("a", "c");
     it.install("c", THIS_RELEASE, u8::MAX);
-    let agrees = |replica: &Replica| replica.machine().members().agree_to(TRIAL_FORMAT);
+    let agrees = |core: &NodeCore| core.machine().members().agree_to(TRIAL_FORMAT);
     it.wait_until(|| it.satisfies("b", agrees));
     it.wait_until(|| !it.satisfies("b", agrees));
     assert!(!it.satisfies("b", has_raise));
@@ -351,7 +351,7 @@ fn a_backup_of_each_format_founds_a_cluster_of_that_format() {
         assert!(it.block_on(it.store("c").unwrap().get("key")).unwrap().unwrap().kv.is_some());
         it.settle_with_voters("a b c");
         for name in ALL {
-            assert_eq!(it.inspect(name, Replica::format), format, "{name}");
+            assert_eq!(it.inspect(name, NodeCore::format), format, "{name}");
         }
     }
 }

@@ -130,7 +130,7 @@ impl Operator {
     async fn update_in_turn(&mut self) -> Option<()> {
         let list = self.repair().await?;
         (list.min_voters >= 3 && list.members.len() >= 3).then_some(())?;
-        let is_ready = |node: &SimNode| node.replica().is_some_and(|it| it.status().is_ready);
+        let is_ready = |node: &SimNode| node.core().is_some_and(|it| it.status().is_ready);
         for name in self.cluster.names() {
             self.set_activity(&format!("waits until all are ready, to update {name}"));
             while !self.world().nodes.iter().filter(|it| !it.is_retired()).all(is_ready) {

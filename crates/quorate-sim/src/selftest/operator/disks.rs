@@ -5,7 +5,7 @@ use crate::coverage::RarePath;
 use crate::node::SimNode;
 use crate::world::World;
 use crate::world::machines::running_members;
-use quorate::internals::{RaftRole, Replica};
+use quorate::internals::{NodeCore, RaftRole};
 use quorate::members::MemberInfo;
 
 /// The number of times that the operator checks the precondition of a step before it gives up.
@@ -36,8 +36,8 @@ impl Operator {
         let copy = self.cluster.copy_disk(&member.name).ok()?;
         let (last, version) = {
             let world = self.world();
-            let replica = world.machine_of(member.id)?.replica()?;
-            (replica.inspect().last().index, replica.machine().members().version())
+            let core = world.machine_of(member.id)?.core()?;
+            (core.inspect()?.last().index, core.machine().members().version())
         };
         self.set_activity(&format!("copies the disk of {}", member.name));
         if self.rng.chance(500_000) {
@@ -45,7 +45,7 @@ impl Operator {
         }
         self.call_with_retries(None, |members| members.may_stop(member.id)).await;
         let is_recognized = |world: &World, node: &SimNode| {
-            let knows = |(machine, other): (_, &Replica)| {
+            let knows = |(machine, other): (_, &NodeCore)| {
                 (machine == node.id || other.inspector().acknowledged_by(member.id) > last)
                     && other.machine().members().version() == version
             };
@@ -82,7 +82,7 @@ impl Operator {
     ) -> Option<MemberInfo> {
         let list = self.repair().await?;
         let member = self.rng.pick(&list.members)?;
-        let is_current = |it: &Replica| it.machine().members().version() == list.version;
+        let is_current = |it: &NodeCore| it.machine().members().version() == list.version;
         let holds = |world: &World, node: &SimNode| {
             world.newest().is_some_and(is_current) && condition(world, node)
         };
@@ -110,13 +110,13 @@ impl Operator {
 
 /// Returns whether no member is down and the leader has no unapplied entry or pending change.
 pub(super) fn is_idle(world: &World) -> bool {
-    let replicas = || world.nodes.iter().filter_map(SimNode::replica);
-    let term = replicas().map(Replica::term).max();
-    let is_idle_leader = |replica: &Replica| {
-        let status = replica.status();
+    let replicas = || world.nodes.iter().filter_map(SimNode::core);
+    let term = replicas().map(NodeCore::term).max();
+    let is_idle_leader = |core: &NodeCore| {
+        let status = core.status();
         (status.role, Some(status.term), status.applied)
             == (RaftRole::Leader, term, status.last_index)
-            && replica.machine().members().pending().is_none()
+            && core.machine().members().pending().is_none()
     };
     !world.is_any_down() && replicas().any(is_idle_leader)
 }
@@ -129,8 +129,8 @@ pub(super) fn may_lose_disk(world: &World, node: &SimNode) -> bool {
 /// Returns whether a member would open with the newest member list, even after a power loss.
 pub(super) fn has_stored_members(world: &World, node: &SimNode) -> bool {
     let (Some(running), Some(newest)) = (node.running(), world.newest()) else { return false };
-    let stored = running.driver.replica.inspect().log.written_hard_state.commit;
+    let stored = running.driver.core.inspect().map(|view| view.log.written_hard_state.commit);
     running.writing.is_none()
         && running.queues.writes.is_empty()
-        && stored >= newest.machine().members().version()
+        && stored >= Some(newest.machine().members().version())
 }

@@ -122,15 +122,15 @@ pub(super) fn needs_empty_disk(node: &SimNode) -> bool {
 
 /// Returns whether a node is searching for its cluster from `address`, or may do so once it opens.
 pub(super) fn claims(node: &SimNode, address: &str) -> bool {
-    match node.replica() {
-        Some(replica) => !replica.inspector().is_member() && replica.own_address() == address,
+    match node.core() {
+        Some(core) => !core.inspector().is_member() && core.own_address() == address,
         None => node.settings.address.as_ref().unwrap_or(&node.name) == address,
     }
 }
 
 /// Returns whether a running member knows the id and the address of a current member.
 fn knows_a_member(world: &World, list: &MemberList, node: &SimNode) -> bool {
-    let running = node.running().filter(|it| it.driver.replica.inspector().is_member());
+    let running = node.running().filter(|it| it.driver.core.inspector().is_member());
     let peers = running.into_iter().flat_map(|running| &running.queues.peers);
     peers
         .filter(|(id, _)| list.get(**id).is_some())

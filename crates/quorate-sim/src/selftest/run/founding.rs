@@ -104,14 +104,13 @@ impl Founding {
     /// Marks the founding as complete once all replicas are voters of an open cluster.
     async fn watch(self, cluster: Cluster) {
         let votes =
-            |node: &SimNode| node.replica().is_some_and(|it| is_open(it) && has_final_role(it));
+            |node: &SimNode| node.core().is_some_and(|it| is_open(it) && has_final_role(it));
         while !cluster.shared.world.lock().nodes.iter().all(votes) {
             cluster.clock().sleep(self.election / 4).await;
         }
         let mut world = cluster.shared.world.lock();
         world.is_founding = false;
-        let mut clusters =
-            world.nodes.iter().filter_map(|it| Some(it.replica()?.address().cluster));
+        let mut clusters = world.nodes.iter().filter_map(|it| Some(it.core()?.address().cluster));
         let first = clusters.next();
         if clusters.any(|other| Some(other) != first) {
             world.fail("invariant 10: two clusters have opened".to_owned());

@@ -19,7 +19,7 @@ use crate::failure::Failure;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::world::World;
-use quorate::internals::{Member, NEXT_RELEASE, Replica, TRIAL_FORMAT, with_formats};
+use quorate::internals::{Member, NEXT_RELEASE, NodeCore, TRIAL_FORMAT, with_formats};
 use quorate::{Config, Format, FormatRange};
 
 /// The value of `max_format` that holds nothing back.
@@ -121,7 +121,7 @@ impl Rollout {
 
     /// Waits for a while until all members have agreed, and then for about two ticks at most.
     async fn approach_raise(&mut self) {
-        let agrees = |replica: &Replica| replica.machine().members().agree_to(TRIAL_FORMAT);
+        let agrees = |core: &NodeCore| core.machine().members().agree_to(TRIAL_FORMAT);
         for _ in 0..POLLS_PER_ELECTION * 4 {
             let has_agreed = self.cluster.shared.world.lock().newest().is_some_and(agrees);
             if has_agreed {
@@ -155,8 +155,8 @@ fn is_upgraded(node: &SimNode, max_format: u8) -> bool {
     node.settings.formats == NEXT_RELEASE && node.settings.max_format == Some(max_format)
 }
 
-fn has_risen(replica: &Replica) -> bool {
-    replica.machine().format() == TRIAL_FORMAT
+fn has_risen(core: &NodeCore) -> bool {
+    core.machine().format() == TRIAL_FORMAT
 }
 
 /// Waits until all machines have the next release.
@@ -189,8 +189,8 @@ fn is_raise_due(world: &World) -> bool {
     let Some(newest) = world.newest().filter(|it| !has_risen(it)) else { return false };
     let members = newest.machine().members();
     let takes_part = |member: &Member| {
-        let replica = world.machine_of(member.id).and_then(SimNode::replica);
-        replica.is_some_and(|it| it.inspector().is_member())
+        let core = world.machine_of(member.id).and_then(SimNode::core);
+        core.is_some_and(|it| it.inspector().is_member())
     };
     members.voter_count() >= members.min_voters()
         && world.has_quorum()

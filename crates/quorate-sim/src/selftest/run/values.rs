@@ -81,9 +81,9 @@ impl ValuesOnDisk {
             };
             let members = || world.nodes.iter().filter(is_member);
             let stores: Vec<_> =
-                members().filter_map(|node| Some(node.replica()?.machine().mvcc())).collect();
+                members().filter_map(|node| Some(node.core()?.machine().mvcc())).collect();
             let is_repairable = |node: &&SimNode| {
-                node.replica().is_some_and(|it| !has_lost_value(it.machine().mvcc(), &stores))
+                node.core().is_some_and(|it| !has_lost_value(it.machine().mvcc(), &stores))
             };
             world.has_quorum().then(|| members().filter(is_repairable).find_map(check))?
         };
@@ -103,8 +103,8 @@ impl ValuesOnDisk {
         running: &RunningProcess,
         limits: MachineLimits,
     ) -> Result<(), String> {
-        let replica = &running.driver.replica;
-        check_sizes(replica.machine().mvcc(), self.budget)?;
+        let core = &running.driver.core;
+        check_sizes(core.machine().mvcc(), self.budget)?;
         if let Some(listed) = running.worker.listed_files() {
             let names: Vec<_> = listed.iter().map(|id| format!("{id:016x}.{HISTORY}")).collect();
             let mut files = node.files(HISTORY).into_iter();
@@ -116,11 +116,11 @@ impl ValuesOnDisk {
         let config = node.config.clone().vfs(Arc::new(node.disk.fork()));
         let copy = open_with_limits(&config, Instant::default(), limits, SecretSeed(0));
         let mut copy = copy.map_err(|error| format!("cannot open again: {error}"))?;
-        let status = copy.driver.replica.status();
-        if status.snapshot_index != replica.status().snapshot_index {
+        let status = copy.driver.core.status();
+        if status.snapshot_index != core.status().snapshot_index {
             return Err(format!("cannot open its newest snapshot again: {:?}", status.obstacle));
         }
-        let Some(files) = copy.driver.replica.machine().mvcc().files() else { return Ok(()) };
+        let Some(files) = copy.driver.core.machine().mvcc().files() else { return Ok(()) };
         for step in 0..files.scrub_steps() {
             drop(copy.worker.run_job(Output::Scrub { files: Arc::clone(&files), step }, || false));
         }
@@ -181,14 +181,13 @@ fn check_sizes(mvcc: &Mvcc, budget: u64) -> Result<(), String> {
 async fn take_backups(cluster: Cluster, interval: Duration) {
     let mut rng = SimRng::for_component(cluster.seed(), "backups");
     for _ in 0..BACKUPS {
-        let pin =
-            |node: &mut SimNode| Some((node.generation, node.replica()?.machine().snapshot()));
+        let pin = |node: &mut SimNode| Some((node.generation, node.core()?.machine().snapshot()));
         let name = rng.pick(&cluster.names()).cloned().unwrap_or_default();
         let pinned = cluster.with_machine(&name, pin).ok().flatten();
         cluster.clock().sleep(interval).await;
         let Some((generation, snapshot)) = pinned else { continue };
         let inspect = |node: &mut SimNode| {
-            let newest = node.replica().filter(|_| node.generation == generation)?.status();
+            let newest = node.core().filter(|_| node.generation == generation)?.status();
             Some((node.may_fail_reads, newest.snapshot_index > snapshot.metadata().index))
         };
         let Ok(Some((may_fail, is_old))) = cluster.with_machine(&name, inspect) else { continue };

@@ -74,7 +74,7 @@ fn large_commands_take_at_most_half_of_the_time() {
     while completed(&large) < large.len() {
         member.advance_clock(ms(1));
         member.run_once(|_, _| ());
-        match member.driver.replica.machine().unfinished_since() {
+        match member.driver.core.machine().unfinished_since() {
             Some(_) => busy += 1,
             None => idle += 1,
         }
@@ -107,7 +107,7 @@ fn a_write_that_expires_in_the_queue_is_never_applied() {
     assert!(member.driver.status().failed_writes >= 5);
     let error = flood.into_iter().next_back().unwrap().recv().unwrap().unwrap_err();
     assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
-    assert_eq!(member.driver.replica.machine().mvcc().view().get(b"k").unwrap().version(), 1);
+    assert_eq!(member.driver.core.machine().mvcc().view().get(b"k").unwrap().version(), 1);
 }
 
 /// SEL-11
@@ -165,7 +165,7 @@ fn short_commands_cost_the_keys_that_they_touch() {
     }
     let take = TakeCommand { queue: "q/".into(), hint: Bytes::new(), claim: None };
     for (command, least) in [(revoke(), STEP_COST), (Command::Take(take), 20_000)] {
-        let cost = write_cost(&command.encode(), member.driver.replica.machine());
+        let cost = write_cost(&command.encode(), member.driver.core.machine());
         assert!(cost >= least, "{command:?} costs {cost}");
     }
 }

@@ -69,7 +69,7 @@ pub fn segments_are_released_while_the_log_is_busy() {
         join(put).expect("the node leads");
     }
     // The log releases only the entries that a snapshot covers.
-    let state = shared.with_replica(|replica| replica.machine().snapshot());
+    let state = shared.with_core(|core| core.machine().snapshot());
     shared.snapshots.write(&snapshot_head(&state), state.sections()).expect("the disk works");
     let node = manual.run();
     let blocking = spawn(move || store.put("a", "v").wait());

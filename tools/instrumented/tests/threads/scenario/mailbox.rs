@@ -35,7 +35,7 @@ pub fn every_request_is_processed() {
         spawn({
             let shared = Arc::clone(shared);
             // This thread holds the driver lock, but only to inspect the replica.
-            move || shared.with_replica(|replica| assert!(replica.leads_alone()))
+            move || shared.with_core(|core| assert!(core.leads_alone()))
         }),
     ];
     let responses = submitters.map(join);

@@ -13,20 +13,20 @@
 //! each probe to a member contains its name. With the autopilot, a node that has this name asks the
 //! sender like a seed.
 
-use std::cmp::Reverse;
-
-use super::super::Replica;
-use super::super::io::Output;
-use super::admission::{AdmissionStage, SearchCause};
-use super::creation::PendingCreation;
-use super::founding::{PendingFounding, SecretSeed};
-use super::obstacle::ObstacleLog;
-use super::probe::{
-    Answer, Contact, JoinRequest, NodeReport, Probe, SearchInput, SearchMessage, removal_proof,
-};
+use super::creation::NewMember;
+use super::founding::{self, PendingFounding};
+use super::view::{NodeView, ProbeTargets};
+use super::{NodeCore, Stage, joining};
+use crate::error::ErrorKind;
 use crate::ids::ClusterId;
-use crate::membership::{ClusterView, MAX_LISTED_MEMBERS, MemberState};
-use crate::replication::NodeIdentity;
+use crate::membership::{ClusterView, MAX_LISTED_MEMBERS};
+use crate::replication::io::{Output, Response};
+use crate::replication::members::{
+    Answer, Contact, FoundRequest, JoinRequest, NodeReport, Probe, SearchInput, SearchMessage,
+    SecretSeed, removal_proof,
+};
+use crate::replication::{Context, NodeIdentity};
+use crate::state_machine::{MemberChange, Membership};
 use crate::time::Instant;
 use crate::vec_map::VecMap;
 
@@ -35,12 +35,6 @@ pub const MAX_REPORTS: usize = 4 * MAX_LISTED_MEMBERS;
 
 /// For how many election timeouts a report or a refusal counts.
 const REPORT_TIMEOUTS: u32 = 3;
-
-/// For how many election timeouts a new cluster waits for an open one to elect a leader.
-const ELECTION_WAIT_TIMEOUTS: u32 = 10;
-
-/// The addresses to probe, each with the name of the member that is recorded there.
-type ProbeTargets = VecMap<String, Option<String>>;
 
 /// What this node has learned from probes and answers.
 #[derive(Debug)]
@@ -52,22 +46,20 @@ pub struct Search {
     round: u64,
     /// The newest report of each node, by the address that it has answered for. `None` stands for
     /// a probe, which any node can send.
-    pub(in crate::replication) reports: VecMap<(Contact, Option<String>), (Instant, NodeReport)>,
+    pub(super) reports: VecMap<(Contact, Option<String>), (Instant, NodeReport)>,
     /// The number of nodes at each seed, if the transport has reported it.
-    seed_sizes: VecMap<String, usize>,
+    pub(super) seed_sizes: VecMap<String, usize>,
     /// Why the leader has refused this node, and why a transport has.
     pub(super) refusal: Option<(Instant, String)>,
     pub(super) rejection: Option<(Instant, String)>,
     /// A member that has probed this node by name, and its cluster.
     pub(super) prober: Option<(Instant, (Contact, ClusterId))>,
     /// Since when this member of an unopened cluster has had answers from an open one.
-    rival_seen_at: Option<Instant>,
+    pub(super) rival_seen_at: Option<Instant>,
     next_round_at: Instant,
     /// When to repeat the request to join. It is soon only after an answer, to spare a slow leader.
     next_request_at: Instant,
     pub(super) founding: Option<PendingFounding>,
-    pub(super) creation: Option<PendingCreation>,
-    pub(super) obstacle_log: ObstacleLog,
 }
 
 impl Search {
@@ -85,8 +77,6 @@ impl Search {
             next_round_at: now,
             next_request_at: now,
             founding: None,
-            creation: None,
-            obstacle_log: ObstacleLog::default(),
         }
     }
 
@@ -118,7 +108,7 @@ impl Search {
     }
 
     /// Returns whether a node has answered a probe to the address that it claims.
-    pub(super) fn has_answered(&self, node: &Contact) -> bool {
+    fn has_answered(&self, node: &Contact) -> bool {
         self.reports.contains_key(&(node.clone(), Some(node.address.clone())))
     }
 
@@ -144,77 +134,88 @@ impl Search {
     }
 }
 
-impl Replica {
-    /// Returns the address at which the other nodes reach this one.
-    pub fn own_address(&self) -> &str {
-        let settings = &self.cx.settings;
-        let recorded = Some(&self.admission.address).filter(|address| !address.is_empty());
-        let claimed = settings.address.as_ref().filter(|_| !self.admission.is_announced());
-        claimed.or(recorded).unwrap_or(&settings.name)
+/// What the search asks of its node.
+#[derive(Debug)]
+pub(super) enum SearchOutcome {
+    /// The node founds a cluster, or a leader has accepted it.
+    Create(Box<NewMember>),
+    /// Another node has proved that this member was removed.
+    Removed { may_return: bool },
+    /// This leader requests the change that gives another node its place.
+    Request(MemberChange),
+}
+
+/// Sends probes, and handles probes and answers.
+pub(super) struct SearchHandler<'a> {
+    cx: &'a mut Context,
+    members: &'a Membership,
+    search: &'a mut Search,
+    stage: &'a Stage,
+}
+
+impl<'a> SearchHandler<'a> {
+    pub(super) fn new(NodeCore { node, search, stage, .. }: &'a mut NodeCore) -> Self {
+        Self { cx: &mut node.cx, members: node.machine.members(), search, stage }
     }
 
-    /// Returns whether this node has no data, and no leader that is about to send it some.
-    ///
-    /// A member that has never received a snapshot has acknowledged nothing, so it is empty too.
-    pub(super) fn is_empty(&self) -> bool {
-        match &self.admission.stage {
-            AdmissionStage::Searching(cause) => *cause == SearchCause::Empty,
-            AdmissionStage::Creating | AdmissionStage::Halted(_) => false,
-            _ => !self.has_state() && !self.has_contact(),
+    fn view(&self) -> NodeView<'_> {
+        NodeView { cx: self.cx, members: self.members, search: self.search, stage: self.stage }
+    }
+
+    /// Starts a call of `found`.
+    pub(super) fn start_founding(&mut self, request: FoundRequest) -> Option<SearchOutcome> {
+        if self.search.founding.is_some() {
+            let text = "another call is founding a cluster on this node";
+            self.cx.fail(request.request_id, ErrorKind::ClusterExists, text);
+            return None;
         }
+        self.search.founding = Some(PendingFounding::new(self.cx, request));
+        // Only answers from after the call count.
+        self.search.restart();
+        self.advance()
     }
 
-    /// Returns whether the directory contains a state of the cluster, or is installing one.
-    pub(super) fn has_state(&self) -> bool {
-        self.consensus.last_index().get() > 0
-    }
-
-    /// Returns whether the state in memory is that of the directory, and not of a former member.
-    pub(in crate::replication) fn has_own_state(&self) -> bool {
-        self.admission.is_member() && self.machine.members().get(self.cx.identity.node).is_some()
-    }
-
-    pub(super) fn own_report(&self) -> NodeReport {
-        let NodeIdentity { node, incarnation, boot } = self.cx.identity;
-        let leader = self.cx.role.leader.filter(|_| self.admission.is_admitted());
-        let address_of = |id| match self.cx.peers.by_id.get(&id) {
-            _ if id == node => Some(self.own_address().to_owned()),
-            peer => peer.map(|peer| peer.route().to_owned()),
-        };
-        NodeReport {
-            token: self.cx.settings.token.clone(),
-            is_empty: self.is_empty(),
-            is_healing: self.member_state() == MemberState::Healing,
-            cluster: self.cx.peers.address.cluster,
-            is_open: self.cx.is_open,
-            leader: leader.filter(|_| self.has_contact()).and_then(address_of),
-            member: self.admission.is_member().then_some((node, (incarnation, boot))),
+    /// Returns the founder, or fails the call of `found`, once the seeds have answered.
+    fn advance_founding(&mut self) -> Option<NewMember> {
+        let decision = founding::decide(&self.view())?;
+        let request = self.search.founding.take().map(|pending| pending.request);
+        if let Err(error) = decision {
+            self.cx.respond(request?.request_id, Response::Failed(error));
+            return None;
         }
+        Some(NewMember::founder(self.cx, self.search, request))
     }
 
     /// Forgets old reports, founds a cluster if that is due, and sends the probes that are due.
-    pub(super) fn advance_search(&mut self) {
+    pub(super) fn advance(&mut self) -> Option<SearchOutcome> {
         let (now, max_age) = (self.cx.now, self.cx.settings.election * REPORT_TIMEOUTS);
-        let Search { reports, refusal, rejection, prober, .. } = &mut self.search;
+        let Search { reports, refusal, rejection, prober, .. } = self.search;
         reports.retain(|_, (at, _)| now.since(*at) < max_age);
         refusal.take_if(|(at, _)| now.since(*at) >= max_age);
         rejection.take_if(|(at, _)| now.since(*at) >= max_age);
         prober.take_if(|(at, _)| now.since(*at) >= max_age);
         self.search.rival_seen_at =
-            self.open_rival().map(|_| self.search.rival_seen_at.unwrap_or(now));
-        self.advance_founding();
-        if !self.admission.may_search() {
-            return;
+            self.view().open_rival().map(|_| self.search.rival_seen_at.unwrap_or(now));
+        if let Some(founder) = self.advance_founding() {
+            return Some(SearchOutcome::Create(Box::new(founder)));
         }
+        if self.view().may_search() {
+            self.send_due_probes();
+        }
+        None
+    }
+
+    fn send_due_probes(&mut self) {
+        let now = self.cx.now;
         let mut targets = ProbeTargets::new();
         if now >= self.search.next_round_at {
-            targets = self.search_targets();
+            targets = self.view().search_targets();
         }
         // An empty round does not count, so a node that loses its leader probes at once.
         if !targets.is_empty() {
             self.search.next_round_at = now.after(self.cx.settings.election / 2);
         }
-        let chosen = self.cluster_to_join();
+        let chosen = self.view().cluster_to_join();
         if let Some((_, leader)) = chosen.as_ref().filter(|_| now >= self.search.next_request_at) {
             self.search.next_request_at = now.after(self.cx.settings.election / 2);
             targets.insert(leader.clone(), None);
@@ -231,106 +232,19 @@ impl Replica {
     /// Sends a probe, with the nonce and the report of this node.
     pub(super) fn probe(&mut self, probe: Probe) {
         let nonce = self.search.nonce(&probe.target);
-        let probe = Probe { nonce, sender: self.own_report(), ..probe };
+        let probe = Probe { nonce, sender: self.view().own_report(), ..probe };
         self.send_to(probe.target.clone(), &SearchMessage::Probe(probe));
     }
 
-    /// Returns the addresses to probe: without a leader, those of all members and the seeds.
-    ///
-    /// The leader probes the silent members.
-    fn search_targets(&self) -> ProbeTargets {
-        let is_settled = self.cx.is_open && self.has_contact() && self.admission.is_admitted();
-        let is_silent = |id| self.cx.is_leader() && !self.is_responding(id);
-        let others = self.cx.peers.view.members.iter().filter(|it| it.id != self.cx.identity.node);
-        let members = others.filter(|member| !is_settled || is_silent(member.id));
-        let mut targets: ProbeTargets =
-            members.map(|it| (it.address.clone(), Some(it.name.clone()))).collect();
-        if !is_settled {
-            // Without the autopilot, a stranger must not choose the cluster of this node.
-            let prober = self.search.prober.as_ref().filter(|_| self.cx.settings.autopilot);
-            let prober = prober.map(|(_, (contact, _))| &contact.address);
-            let seeds = self.cx.settings.seeds.iter().chain(prober);
-            targets.extend(seeds.map(|address| (address.clone(), None)));
-        }
-        targets.remove(self.own_address());
-        targets
-    }
-
-    /// Returns the answers to the probes that went to a seed.
-    pub(super) fn seed_answers(&self) -> impl Iterator<Item = (&Contact, &NodeReport)> {
-        let is_seed = |target: &String| self.cx.settings.seeds.contains(target);
-        let reports = self.search.reports.iter();
-        let answers = reports.filter(move |((_, target), _)| target.as_ref().is_some_and(is_seed));
-        answers.map(|((contact, _), (_, report))| (contact, report))
-    }
-
-    pub(super) fn send_to(&mut self, address: String, message: &SearchMessage) {
+    fn send_to(&mut self, address: String, message: &SearchMessage) {
         self.cx.push(Output::SendTo { address, message: message.seal() });
     }
 
-    /// Returns a member of an open cluster that has answered this member of an unopened one.
-    fn open_rival(&self) -> Option<(&Contact, &NodeReport)> {
-        let (own, token) = (self.cx.peers.address.cluster, &self.cx.settings.token);
-        let is_rival = |it: &NodeReport| it.is_open && it.cluster != own && it.accepts(token);
-        let is_founding = self.has_own_state() && !self.cx.is_open;
-        self.search.answers().find(|(_, report)| is_founding && is_rival(report))
-    }
-
-    /// Returns a member of an open cluster, if this new cluster must wait for its election.
-    ///
-    /// Two members that were restored from a backup could otherwise open a second cluster while
-    /// the others elect a new leader. The wait ends, because a restore also follows a lost quorum.
-    pub(super) fn awaited_cluster(&self) -> Option<(&Contact, &NodeReport)> {
-        let wait = self.cx.settings.election * ELECTION_WAIT_TIMEOUTS;
-        let is_recent = self.cx.now.since(self.search.rival_seen_at?) < wait;
-        self.open_rival().filter(|(_, report)| is_recent || report.leader.is_some())
-    }
-
-    /// Returns the seeds from which an answer is missing.
-    pub(super) fn silent_seeds(&self) -> Vec<&str> {
-        let Search { reports, seed_sizes, .. } = &self.search;
-        let is_silent = |seed: &&String| {
-            let answers = reports.keys().filter(|(_, target)| target.as_ref() == Some(seed));
-            *seed != self.own_address() && answers.count() < *seed_sizes.get(*seed).unwrap_or(&1)
-        };
-        self.cx.settings.seeds.iter().filter(is_silent).map(String::as_str).collect()
-    }
-
-    /// Returns the cluster that this node asks for a place, and the address of its leader.
-    pub(super) fn cluster_to_join(&self) -> Option<(ClusterId, String)> {
-        let own = self.cx.peers.address.cluster;
-        let is_alone = || {
-            let members = self.machine.members();
-            members.iter().filter(|it| it.incarnation.is_some()).count() == 1
-                && members.pending().is_none()
-        };
-        let may_join = |report: &NodeReport| match &self.admission.stage {
-            _ if !report.accepts(&self.cx.settings.token) => false,
-            _ if self.is_empty() => true,
-            AdmissionStage::Searching(_) if own.get() == 0 => report.is_open,
-            AdmissionStage::Searching(_) => report.cluster == own,
-            _ => !self.cx.is_open && (report.is_open || (report.cluster < own && is_alone())),
-        };
-        // A member that has probed this node counts only if no seed leads to another cluster.
-        let has_cluster =
-            |it: &&NodeReport| it.knows_cluster() && it.accepts(&self.cx.settings.token);
-        let of_seeds = self.seed_answers().map(|(_, report)| report).filter(has_cluster);
-        let of_seeds: Vec<_> = of_seeds.map(|report| report.cluster).collect();
-        let is_eligible = |id| of_seeds.is_empty() || of_seeds.contains(&id);
-        let reports = self.search.answers().map(|(_, report)| report);
-        let best = reports
-            .filter(|it| it.leader.is_some() && may_join(it) && is_eligible(it.cluster))
-            .max_by_key(|report| (report.is_open, Reverse(report.cluster)))?;
-        let has_place = best.cluster == own && self.admission.is_member();
-        let is_busy = self.search.founding.is_some() || !self.admission.may_search();
-        Some((best.cluster, best.leader.clone()?)).filter(|_| !has_place && !is_busy)
-    }
-
-    pub(super) fn on_search_input(&mut self, input: SearchInput) {
+    pub(super) fn handle(&mut self, input: SearchInput) -> Option<SearchOutcome> {
         match input {
             SearchInput::Message(from, message) => match *message {
-                SearchMessage::Probe(probe) => self.on_probe(from, probe),
-                SearchMessage::Answer(answer) => self.on_answer(&from, answer),
+                SearchMessage::Probe(probe) => return self.on_probe(from, probe),
+                SearchMessage::Answer(answer) => return self.on_answer(&from, answer),
             },
             SearchInput::Resolved { address, nodes } => {
                 if self.cx.settings.seeds.contains(&address) {
@@ -345,15 +259,26 @@ impl Replica {
                 }
             }
         }
+        None
     }
 
-    fn on_probe(&mut self, from: Contact, probe: Probe) {
+    fn on_probe(&mut self, from: Contact, probe: Probe) -> Option<SearchOutcome> {
         self.learn_route(&from, &probe.sender);
         if probe.sender.member.is_none() {
             self.end_detours(&from);
         }
-        let answer = self.answer(&from, &probe);
+        let (answer, mut change) = joining::answer(&self.view(), &from, &probe);
+        // The transport may have verified only the name, which an invitation need not contain.
+        if matches!(change, Some(MemberChange::Bind { .. })) && !self.search.has_answered(&from) {
+            change = None;
+            self.probe(Probe { target: from.address.clone(), ..Probe::default() });
+        }
         self.send_to(from.address.clone(), &SearchMessage::Answer(answer));
+        self.record_probe(from, probe);
+        change.filter(|_| self.members.pending().is_none()).map(SearchOutcome::Request)
+    }
+
+    fn record_probe(&mut self, from: Contact, probe: Probe) {
         if let Some(name) = &probe.expected_name {
             // Another cluster may still list an address that this node has taken over. An
             // invitation without a name is for any node.
@@ -373,14 +298,15 @@ impl Replica {
         }
     }
 
-    fn on_answer(&mut self, from: &Contact, answer: Answer) {
+    fn on_answer(&mut self, from: &Contact, answer: Answer) -> Option<SearchOutcome> {
         let Answer { nonce, target, sender, view, refusal, removal_proofs } = answer;
         if nonce != self.search.nonce(&target) {
-            return;
+            return None;
         }
         let cluster = sender.cluster;
         self.search.record((from.clone(), Some(target.clone())), sender.clone(), self.cx.now);
-        if let Some((_, leader)) = self.cluster_to_join().filter(|(chosen, _)| *chosen == cluster) {
+        let chosen = self.view().cluster_to_join();
+        if let Some((_, leader)) = chosen.filter(|(chosen, _)| *chosen == cluster) {
             if target == leader {
                 let soon = self.cx.now.after(self.cx.settings.heartbeat);
                 self.search.next_request_at = self.search.next_request_at.min(soon);
@@ -388,54 +314,54 @@ impl Replica {
             if let Some(reason) = refusal {
                 self.search.refusal = Some((self.cx.now, reason));
             }
-            view.into_iter().for_each(|view| self.join_if_accepted(cluster, view));
+            let joiner = view.and_then(|it| NewMember::joiner(self.cx, self.search, cluster, it));
+            if let Some(joiner) = joiner {
+                return Some(SearchOutcome::Create(Box::new(joiner)));
+            }
         } else if let Some(view) = view.filter(|_| cluster == self.cx.peers.address.cluster) {
             self.learn_view(&view);
         }
         self.learn_route(from, &sender);
-        self.learn_removal(&removal_proofs);
-        self.advance_search();
+        self.proved_removal(&removal_proofs).or_else(|| self.advance())
     }
 
     /// Adopts a newer view of this cluster, so that the hellos reach its current members.
     fn learn_view(&mut self, view: &ClusterView) {
         // With the autopilot, the sender could make itself a member anyway.
         let is_trusted = self.cx.settings.autopilot
-            || (self.cx.peers.view.members.is_empty() && !self.has_state())
-            || self.is_genuine_offer(view);
-        if is_trusted && self.admission.is_member() && !self.has_contact() {
+            || (self.cx.peers.view.members.is_empty() && !self.stage.has_state())
+            || self.cx.peers.is_genuine_offer(view);
+        if is_trusted && self.stage.is_member() && !self.cx.has_contact() {
             self.cx.peers.adopt(view);
-            self.on_members_changed();
+            self.cx.update_peers(self.members);
         }
     }
 
     /// Accepts that this member was removed, if a node proves it with the newest known secret.
-    fn learn_removal(&mut self, proofs: &[u64]) {
-        let Some(&secret) = self.cx.peers.view.secrets.last() else { return };
+    fn proved_removal(&self, proofs: &[u64]) -> Option<SearchOutcome> {
+        let secret = *self.cx.peers.view.secrets.last()?;
         let id = self.cx.identity.node;
         let is_proved =
             |may_return: &bool| proofs.contains(&removal_proof(secret, id, *may_return));
-        if self.admission.is_member()
-            && !self.has_contact()
-            && let Some(may_return) = [false, true].into_iter().find(is_proved)
-        {
-            self.on_removed(may_return);
-        }
+        let may_return = [false, true].into_iter().find(is_proved)?;
+        (self.stage.is_member() && !self.cx.has_contact())
+            .then_some(SearchOutcome::Removed { may_return })
     }
 
     /// Sends the messages for a silent member to the address at which it has just spoken.
     fn learn_route(&mut self, from: &Contact, report: &NodeReport) {
         let Some((id, (incarnation, boot))) = report.member else { return };
-        let announced = self.machine.members().get(id).map(|it| it.boot).unwrap_or_default();
+        let announced = self.members.get(id).map(|it| it.boot).unwrap_or_default();
         let peer = self.cx.peers.by_id.get(&id);
         if self.cx.settings.autopilot
+            && self.stage.is_member()
             && report.cluster == self.cx.peers.address.cluster
             && id != self.cx.identity.node
             && peer.is_some_and(|it| it.name == from.name && it.incarnation == Some(incarnation))
             && !boot.contradicts(announced)
-            && !self.is_responding(id)
+            && !self.cx.is_responding(id)
         {
-            self.set_detour(id, Some(&from.address));
+            self.cx.set_detour(id, Some(&from.address));
         }
     }
 
@@ -447,7 +373,7 @@ impl Replica {
             let peer = &self.cx.peers.by_id[&id];
             let has_detour = peer.detour.as_ref().is_some_and(|(_, at)| *at == to.address);
             if has_detour && peer.name == to.name {
-                self.set_detour(id, None);
+                self.cx.set_detour(id, None);
             }
         }
     }

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::super::{MemberPlan, SearchInput, SearchMessage, SecretSeed};
+use super::super::NodeCore;
+use super::super::search::SearchHandler;
 use super::*;
 use crate::config::Config;
 use crate::format::FormatRange;
@@ -10,6 +11,7 @@ use crate::ids::NodeId;
 use crate::membership::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES};
 use crate::node::driver;
 use crate::replication::io::{Input, Output};
+use crate::replication::members::{MemberPlan, SearchInput, SearchMessage, SecretSeed};
 use crate::replication::{ReplicaSettings, test_settings};
 use crate::simulated_disk::disk::MemoryDisk;
 use crate::state_machine::MachineLimits;
@@ -22,29 +24,29 @@ fn escaped_contact() -> Contact {
 }
 
 /// Returns a leader that is [`escaped_contact`], and has invitations for these addresses.
-fn leader(autopilot: bool, seeds: Vec<String>) -> Replica {
+fn leader(autopilot: bool, seeds: Vec<String>) -> NodeCore {
     let Contact { name, address } = escaped_contact();
     let config = Config::new(&name, "data").autopilot(autopilot).segment_bytes(64 << 10);
     let config = config.vfs(Arc::new(MemoryDisk::new()));
     let settings = ReplicaSettings { name, seeds, autopilot: false, ..test_settings() };
     let (seed, now) = (SecretSeed(1), Instant::default());
     driver::create(&config, &MemberPlan::founder(&settings, &address, seed, 7)).unwrap();
-    let mut replica = driver::open(&config, now, MachineLimits::default(), read_in_turn, seed)
+    let mut core = driver::open(&config, now, MachineLimits::default(), read_in_turn, seed)
         .unwrap()
         .driver
-        .replica;
-    while let Some(output) = replica.poll().unwrap() {
+        .core;
+    while let Some(output) = core.poll().unwrap() {
         if let Output::Persist(write) = output {
-            replica.handle(now, Input::Persisted(write.ticket)).unwrap();
+            core.handle(now, Input::Persisted(write.ticket)).unwrap();
         }
     }
-    assert!(replica.cx.is_leader());
-    replica
+    assert!(core.node.cx.is_leader());
+    core
 }
 
 /// Asks the leader for a place, and returns the refusal as the node receives it.
-fn refusal(mut leader: Replica, from: &Contact) -> String {
-    let NodeReport { token, cluster, .. } = leader.own_report();
+fn refusal(leader: &NodeCore, from: &Contact) -> String {
+    let NodeReport { token, cluster, .. } = leader.view().own_report();
     let join = Some(JoinRequest {
         formats: FormatRange::SUPPORTED,
         cluster,
@@ -52,7 +54,7 @@ fn refusal(mut leader: Replica, from: &Contact) -> String {
         incarnation: Incarnation::new(6),
     });
     let sender = NodeReport { token, is_empty: true, ..NodeReport::default() };
-    let answer = leader.answer(from, &Probe { sender, join, ..Probe::default() });
+    let (answer, _) = answer(&leader.view(), from, &Probe { sender, join, ..Probe::default() });
     assert_eq!(answer.view, None);
     let sent = SearchMessage::Answer(answer.clone());
     assert_eq!(SearchMessage::open(&escaped_contact(), &sent.seal()).unwrap(), sent);
@@ -62,7 +64,7 @@ fn refusal(mut leader: Replica, from: &Contact) -> String {
 /// MEM-38.
 #[test]
 fn the_refusal_of_a_name_in_use_fits_into_an_answer() {
-    let reason = refusal(leader(true, Vec::new()), &escaped_contact());
+    let reason = refusal(&leader(true, Vec::new()), &escaped_contact());
     assert!(reason.starts_with("the member at"), "{reason}");
 }
 
@@ -70,7 +72,7 @@ fn the_refusal_of_a_name_in_use_fits_into_an_answer() {
 #[test]
 fn the_refusal_of_a_node_without_an_invitation_fits_into_an_answer() {
     let from = Contact { name: "\x1e".repeat(MAX_NAME_BYTES), ..escaped_contact() };
-    let reason = refusal(leader(false, Vec::new()), &from);
+    let reason = refusal(&leader(false, Vec::new()), &from);
     assert!(reason.starts_with("no member has the name"), "{reason}");
 }
 
@@ -79,7 +81,7 @@ fn the_refusal_of_a_node_without_an_invitation_fits_into_an_answer() {
 fn a_refusal_that_lists_many_invitations_fits_into_an_answer() {
     let address = |number| format!("{number:02}{}", "\u{10ffff}".repeat(MAX_ADDRESS_BYTES / 4 - 1));
     let leader = leader(true, (2..MAX_MEMBERS).map(address).collect());
-    let reason = refusal(leader, &Contact { name: "b".into(), address: "b".into() });
+    let reason = refusal(&leader, &Contact { name: "b".into(), address: "b".into() });
     assert!(reason.starts_with("too many members are joining"), "{reason}");
 }
 
@@ -88,7 +90,7 @@ fn a_refusal_that_lists_many_invitations_fits_into_an_answer() {
 fn a_node_takes_an_invitation_only_after_it_has_answered_at_the_address() {
     let mut leader = leader(false, vec!["invited".to_owned()]);
     let from = Contact { name: "b".to_owned(), address: "invited".to_owned() };
-    let NodeReport { token, cluster, .. } = leader.own_report();
+    let NodeReport { token, cluster, .. } = leader.view().own_report();
     let join = Some(JoinRequest {
         formats: FormatRange::SUPPORTED,
         cluster,
@@ -97,21 +99,23 @@ fn a_node_takes_an_invitation_only_after_it_has_answered_at_the_address() {
     });
     let sender = NodeReport { token, is_empty: true, ..NodeReport::default() };
     let request = Probe { sender: sender.clone(), join, ..Probe::default() };
-    let answer_with = |leader: &mut Replica, nonce| {
+    let answer_with = |leader: &mut NodeCore, nonce| {
         let (target, sender) = (from.address.clone(), sender.clone());
         let answer = SearchMessage::Answer(Answer { nonce, target, sender, ..Answer::default() });
-        leader.on_search_input(SearchInput::Message(from.clone(), Box::new(answer)));
-        leader.answer(&from, &request);
-        leader.changes.is_requesting
+        let mut handler = SearchHandler::new(leader);
+        let mut deliver = |it| handler.handle(SearchInput::Message(from.clone(), Box::new(it)));
+        deliver(answer);
+        deliver(SearchMessage::Probe(request.clone())).is_some()
     };
     assert!(!answer_with(&mut leader, 0), "the stranger does not know the nonce");
 
-    let Some(Output::SendTo { address, message }) = leader.cx.next_output() else { panic!() };
+    let Some(Output::SendTo { address, message }) = leader.node.cx.next_output() else { panic!() };
     assert_eq!(address, "invited");
     let Ok(SearchMessage::Probe(probe)) = SearchMessage::open(&from, &message) else { panic!() };
 
-    leader.probe(Probe { target: "elsewhere".to_owned(), ..Probe::default() });
-    let mut outputs = std::iter::from_fn(|| leader.cx.next_output());
+    SearchHandler::new(&mut leader)
+        .probe(Probe { target: "elsewhere".to_owned(), ..Probe::default() });
+    let mut outputs = std::iter::from_fn(|| leader.node.cx.next_output());
     let elsewhere = outputs.find_map(|output| match output {
         Output::SendTo { address, message } if address == "elsewhere" => Some(message),
         _ => None,

@@ -38,9 +38,10 @@ guides! {
     clients "clients";
     data_model "data-model";
     differences_from_etcd "differences-from-etcd";
-    guarantees "guarantees" "damaged-values" "divergence" "founding" "full-disks" "healing";
+    guarantees "guarantees" "damaged-values" "divergence" "founding" "full-disks";
     inspecting "inspecting" "rescue";
     kubernetes "kubernetes" "the-service";
+    life_of_a_member "life-of-a-member" "healing" "voters-and-standbys";
     locks_and_elections "locks-and-elections" "guarantees-and-their-limits" "sessions";
     metrics "metrics" "log-events";
     operations "operations" "back-up-and-restore" "diverged-members" "full-disk" "lost-quorum"

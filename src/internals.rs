@@ -53,13 +53,13 @@ pub use crate::state_machine::txn::{
     PutCommand, TxnCommand, TxnCommandResponse,
 };
 pub use crate::state_machine::{
-    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, MAX_ORIGINS, MachineLimits, Rejection,
-    Restriction, decode_proposal, decode_request,
+    Announcement, Candidacy, Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member,
+    MemberChange, MemberRejection, Membership, Origin, PendingChange, StateMachine, StateSnapshot,
+    decode_command, encoded_format, encoded_raise, set_header, set_origin,
 };
 pub use crate::state_machine::{
-    Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member, MemberChange,
-    MemberRejection, Membership, Origin, PendingChange, StateMachine, StateSnapshot,
-    decode_command, encoded_format, encoded_raise, set_header, set_origin,
+    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, MAX_ORIGINS, MachineLimits, Rejection,
+    Restriction, decode_proposal, decode_request,
 };
 pub use crate::storage::{
     Bootstrap, DirLock, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId, SnapshotHeader,
@@ -190,6 +190,18 @@ pub fn members(node: &Arc<dyn Backend>) -> crate::members::Members {
 /// Ends the sessions of a node, as [`Node::close`](crate::Node::close) does, without waiting.
 pub fn end_sessions(node: &Arc<dyn Backend>) -> Result<()> {
     Store::new(Arc::clone(node)).start(Request::EndSessions, Duration::MAX).map(drop)
+}
+
+/// Takes the steps of [`Node::close`](crate::Node::close) that concern the other members.
+pub async fn drain(node: Arc<dyn Backend>, successor: Option<NodeId>, timeout: Duration) {
+    let store = Store::new(node);
+    let transfer = successor.map(|to| (Request::Transfer(to), timeout / 4));
+    for (request, timeout) in transfer.into_iter().chain([(Request::EndSessions, timeout / 2)]) {
+        let call = Call::new(&store, async move |context| {
+            context.store.start(request, timeout)?.await.map(drop)
+        });
+        drop(call.waits_until("the node was drained").timeout(timeout).await);
+    }
 }
 
 /// Removes the member of a node, as [`Node::leave`](crate::Node::leave) does, without closing it.

@@ -1,4 +1,4 @@
-# An eviction waits until all other pods are ready, which means that they vote.
+# An eviction waits until all other pods are ready, which means that all voters run.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

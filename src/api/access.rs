@@ -192,7 +192,7 @@ impl Access {
             Command::Grant { .. } | Command::Revoke { .. } | Command::Renew { .. } => Ok(()),
             Command::Compact { .. } => self.check_maintenance("compact the store"),
             Command::SetAttributes(_) => self.check_maintenance("write attributes"),
-            Command::Announce { .. }
+            Command::Announce(_)
             | Command::RaiseFormat { .. }
             | Command::ChangeMembers(_)
             | Command::FinishChange { .. }

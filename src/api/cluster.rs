@@ -33,7 +33,7 @@ pub(crate) fn wait_ready(store: &Store, timeout: Duration) -> Call<()> {
     wait.timeout(timeout)
 }
 
-/// Waits until this member is a voter, unless it is meant to stay a learner.
+/// Waits until this member is a voter, or the cluster does not need its vote.
 async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
     let members = Members::new(store.clone());
     let changes = members.watch();
@@ -49,12 +49,13 @@ async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
             let reason = delay
                 .map_or("waits for a change of the members".to_owned(), |delay| delay.to_string());
             let text = format!(
-                "the deadline passed before this member counted for the quorum: it {reason}: do \
+                "the deadline passed before this member was ready: it {reason}: do \
                  not stop another member yet"
             );
             return Err(Error::new(ErrorKind::Timeout, text));
         }
-        match changes.next().timeout(left).await {
+        // The reports of the leader about a standby do not change the version of the list.
+        match changes.next().timeout(left.min(store.limits().election_timeout / 10)).await {
             Err(error) if !error.is_timeout() => return Err(error),
             _ => {}
         }

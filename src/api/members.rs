@@ -95,10 +95,10 @@ impl Members {
     /// [seed](crate::Config::seeds). The invitation expires after
     /// [`invitation_ttl`](crate::Config::invitation_ttl).
     ///
-    /// The new member is a learner: it receives all data, but does not count for the quorum. The
-    /// leader makes it a voter when it has kept up for
-    /// [`promotion_delay`](crate::Config::promotion_delay). A member that never starts therefore
-    /// does no harm.
+    /// The new member is a learner: it receives all data, but does not count for the quorum. A
+    /// member that never starts therefore does no harm. Without the autopilot, the leader makes it
+    /// a voter when it has kept up for [`promotion_delay`](crate::Config::promotion_delay). With
+    /// the autopilot, it becomes a voter or a standby like every other replica.
     ///
     /// `name` may be empty. The member then gets the name from its [`Config`](crate::Config) when
     /// it starts. If another member has that name, its node waits, and reports this.
@@ -167,9 +167,13 @@ impl Members {
     /// Makes a learner a voter now. For a voter, this changes nothing.
     ///
     /// Fails with [`is_unavailable`](Error::is_unavailable) if the learner does not catch up within
-    /// two election timeouts.
+    /// two election timeouts, and with [`is_invalid`](Error::is_invalid) if it is set
+    /// [never to vote](crate::Config::may_vote).
+    ///
+    /// The autopilot keeps the number of voters. It then makes another voter a standby, unless that
+    /// would leave the zones uneven.
     pub fn promote(&self, id: NodeId) -> Call<()> {
-        self.change(MemberChange::Promote { id, is_automatic: false, evicts: None })
+        self.change(MemberChange::Promote { id })
     }
 
     /// Changes the address of a member that is running, and reachable at the new address.
@@ -220,9 +224,10 @@ impl Members {
         })
     }
 
-    /// Changes the minimum number of [voters](crate::Config::voters) of the cluster, from 1 to 32.
+    /// Changes the number of [voters](crate::Config::voters) of the cluster, from 1 to 32.
     ///
-    /// This adds and removes no member. Change the setting of the replicas too, or they warn.
+    /// The autopilot then promotes standbys, or makes voters standbys. The call does not wait for
+    /// that. Change the setting of the replicas too, or they warn.
     ///
     /// ```no_run
     /// # async fn example(node: quorate::Node) -> quorate::Result<()> {

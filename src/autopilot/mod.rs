@@ -3,16 +3,21 @@
 //! The policy is a function of the members and of what the leader has observed about them. It has
 //! no state, and returns the first of these changes that is due:
 //!
-//! 1. the removal of a member whose replacement votes;
-//! 2. the promotion of a learner that has caught up, in place of a silent voter if there is one;
-//! 3. the eviction of a member that stays silent;
-//! 4. the expiry of an unused invitation.
+//! 1. the removal of a replaced member that has no vote left to pass on;
+//! 2. the promotion of a replacement, or of any learner while `votes.rs` does not apply;
+//! 3. a move of votes (`votes.rs`), with the autopilot in an open cluster;
+//! 4. the end of a join: the learner becomes a standby;
+//! 5. the eviction of a learner that stays silent;
+//! 6. the expiry of an unused invitation.
 //!
 //! `replication/members/health.rs` observes the members. `replication/members/changes.rs` refuses
 //! a change that would lose the quorum.
 
+mod votes;
+
 use std::time::Duration;
 
+use self::votes::{VoteMove, VotePlanner};
 use crate::ids::NodeId;
 use crate::membership::PromotionDelay;
 use crate::state_machine::{Member, MemberChange, Membership};
@@ -21,8 +26,9 @@ use crate::vec_map::VecMap;
 /// The settings of the leader that the policy uses. See [`Config`](crate::Config).
 #[derive(Clone, Copy, Debug)]
 pub struct AutopilotSettings {
-    /// Whether the leader removes silent members.
-    pub evicts: bool,
+    /// Whether the leader chooses the voters, and removes silent members.
+    pub is_enabled: bool,
+    pub election: Duration,
     pub promotion_delay: Duration,
     pub remove_after: Duration,
     pub invitation_ttl: Duration,
@@ -31,12 +37,17 @@ pub struct AutopilotSettings {
 /// What the leader has observed about one member.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MemberObservation {
-    /// Whether an envelope of the member has arrived within an election timeout.
-    pub is_responding: bool,
-    /// For how long leaders have not heard from the member, if this leader counts it as lost.
+    /// The time since its last envelope, if that has arrived within an election timeout.
+    pub silence: Option<Duration>,
+    /// For how long the member has not responded to leaders, if this leader counts it as lost.
     pub absence: Option<Duration>,
     /// For how long a learner has kept up with the log.
     pub current_for: Option<Duration>,
+    /// Whether this leader has measured a learner too briefly to doubt it.
+    pub is_unmeasured: bool,
+    pub is_disk_full: bool,
+    /// How often the member has recently lost its vote because it was silent.
+    pub failures: u32,
     /// The age of an unused invitation that can expire.
     pub invited_for: Option<Duration>,
 }
@@ -46,6 +57,7 @@ pub struct MemberObservation {
 pub struct Autopilot<'a> {
     pub settings: AutopilotSettings,
     pub members: &'a Membership,
+    pub leader: NodeId,
     pub observations: VecMap<NodeId, MemberObservation>,
     /// Whether this cluster is new, and must give way if an open one elects a leader.
     pub awaits_other_cluster: bool,
@@ -58,15 +70,19 @@ impl Autopilot<'_> {
         if members.pending().is_some() {
             return None;
         }
-        if let Some(id) = members.iter().find_map(|it| it.replaces.filter(|_| !it.learner)) {
+        if let Some(id) = members.iter().find_map(|member| self.member_replaced_by(member)) {
             return Some(MemberChange::Remove { id });
         }
-        let is_ready = |member: &&Member| member.learner && self.promotion_delay(member).is_none();
-        if let Some(learner) = members.iter().find(is_ready) {
-            let evicts = self.voter_to_displace(learner).map(|(_, id)| id);
-            return Some(MemberChange::Promote { id: learner.id, is_automatic: true, evicts });
+        let learner = members.iter().find(|member| self.is_promoted_alone(member));
+        let votes =
+            learner.map(|it| VoteMove::new([it], [])).or_else(|| self.planner()?.due_move());
+        if let Some(VoteMove { promoted, demoted }) = votes {
+            return Some(MemberChange::MoveVotes { version: members.version(), promoted, demoted });
         }
-        if let Some(id) = self.member_to_evict() {
+        if let Some(&Member { id, .. }) = members.iter().find(|member| self.has_joined(member)) {
+            return Some(MemberChange::MarkStandby { id });
+        }
+        if let Some(&Member { id, .. }) = members.iter().find(|member| self.is_gone(member)) {
             return Some(MemberChange::Evict { id });
         }
         let ttl = Some(self.settings.invitation_ttl);
@@ -74,63 +90,79 @@ impl Autopilot<'_> {
         Some(MemberChange::Expire { id: expired.id, invited_at: expired.invited_at })
     }
 
-    /// Returns why a member is not a voter yet. `None` for a voter, and if its promotion is due.
-    pub fn promotion_delay(&self, member: &Member) -> Option<PromotionDelay> {
-        let (observed, delay) = (self.observed(member), self.settings.promotion_delay);
-        Some(match observed.current_for {
-            _ if !member.learner => return None,
-            _ if member.incarnation.is_none() => PromotionDelay::NotStarted,
-            _ if !observed.is_responding => PromotionDelay::Unreachable,
-            None => PromotionDelay::CatchingUp,
-            Some(_) if member.stays_learner => PromotionDelay::Manual,
-            Some(_) if self.awaits_other_cluster => PromotionDelay::Stabilizing,
-            // Below the minimum, the cluster needs the voter at once.
-            Some(_) if self.working_voters(member) < self.members.min_voters() => return None,
-            Some(span) if span < delay => PromotionDelay::Stabilizing,
-            // The silent voter may only be restarting.
-            Some(_)
-                if self.voter_to_displace(member).is_some_and(|(absence, _)| absence < delay) =>
-            {
-                PromotionDelay::Stabilizing
+    /// Returns why each learner is not a voter.
+    pub fn promotion_delays(&self) -> VecMap<NodeId, PromotionDelay> {
+        let needed = self.planner().map(|planner| planner.needed_learners()).unwrap_or_default();
+        let delay = |member: &Member| {
+            let observed = self.observed(member);
+            // A change of the leader must not end the readiness of all standbys.
+            let is_measured = !(member.is_standby && observed.is_unmeasured);
+            match observed.current_for {
+                _ if member.incarnation.is_none() => PromotionDelay::NotStarted,
+                _ if member.candidacy.is_closing => PromotionDelay::Unreachable,
+                _ if is_measured && observed.silence.is_none() => PromotionDelay::Unreachable,
+                None if is_measured => PromotionDelay::CatchingUp,
+                _ if member.stays_learner => PromotionDelay::Manual,
+                _ if member.candidacy.never_votes => PromotionDelay::NeverVotes,
+                _ if member.is_standby && observed.is_disk_full => PromotionDelay::DiskFull,
+                _ if member.is_standby && !needed.contains(&member.id) => PromotionDelay::NotNeeded,
+                _ => PromotionDelay::Stabilizing,
             }
-            Some(_) => return None,
-        })
-    }
-
-    /// Returns the silent voter whose place a new replica takes, and for how long it is absent.
-    ///
-    /// If both voted, a rolling replacement with new names would lose the quorum, although it
-    /// waits until each new replica is ready.
-    fn voter_to_displace(&self, learner: &Member) -> Option<(Duration, NodeId)> {
-        let members = self.members;
-        let may_displace = self.settings.evicts
-            && learner.has_joined_itself
-            && learner.replaces.is_none()
-            && members.voter_count() >= members.min_voters();
-        let is_replaced = |id| members.iter().any(|member| member.replaces == Some(id));
-        let voters = members.iter().filter(|it| may_displace && !it.learner && !is_replaced(it.id));
-        voters.filter_map(|voter| Some((self.observed(voter).absence?, voter.id))).max()
-    }
-
-    /// Returns the number of voters, without the former member of a replica that has healed.
-    fn working_voters(&self, learner: &Member) -> usize {
-        let former = learner.replaces.filter(|_| learner.has_joined_itself);
-        let is_gone = |it: &Member| former == Some(it.id) && self.observed(it).absence.is_some();
-        self.members.iter().filter(|member| !member.learner && !is_gone(member)).count()
-    }
-
-    /// Returns a member that has been silent for `remove_after`, and that the cluster can spare.
-    fn member_to_evict(&self) -> Option<NodeId> {
-        let Self { members, settings, .. } = self;
-        let has_spare_voter = members.voter_count() > members.min_voters();
-        let is_due = |member: &&Member| {
-            // A permanent learner is never removed, because it would return as a voter.
-            member.incarnation.is_some()
-                && !member.stays_learner
-                && (member.learner || has_spare_voter)
-                && self.observed(member).absence >= Some(settings.remove_after)
         };
-        members.iter().find(is_due).filter(|_| settings.evicts).map(|member| member.id)
+        self.members.iter().filter(|it| it.learner).map(|it| (it.id, delay(it))).collect()
+    }
+
+    fn chooses_voters(&self) -> bool {
+        self.settings.is_enabled && self.members.is_open()
+    }
+
+    fn planner(&self) -> Option<VotePlanner<'_>> {
+        self.chooses_voters().then(|| VotePlanner::new(self))
+    }
+
+    /// Returns the member that `new` replaces, if `new` or a standby has its vote already.
+    fn member_replaced_by(&self, new: &Member) -> Option<NodeId> {
+        let old = self.members.get(new.replaces?)?;
+        // A member that a caller replaces may be running, and its replacement may never start.
+        let has_arrived = new.has_joined_itself || self.observed(new).current_for.is_some();
+        (!new.learner || (old.learner && has_arrived && self.chooses_voters())).then_some(old.id)
+    }
+
+    /// Returns whether the promotion of a learner is due, regardless of the other learners.
+    fn is_promoted_alone(&self, member: &Member) -> bool {
+        let Some(current_for) = self.observed(member).current_for else { return false };
+        let former = member.replaces.filter(|_| member.has_joined_itself);
+        let is_dead = |it: &Member| former == Some(it.id) && self.observed(it).absence.is_some();
+        let working = self.members.iter().filter(|it| !it.learner && !is_dead(it)).count();
+        let is_urgent = working < self.members.target_voters();
+        member.is_candidate()
+            && (member.replaces.is_some() || !self.chooses_voters())
+            && !self.awaits_other_cluster
+            && (is_urgent || current_for >= self.settings.promotion_delay)
+    }
+
+    /// Returns whether a learner has caught up, and the cluster is known not to need its vote.
+    ///
+    /// Its readiness lets a deployment stop the next voter. The previous one may have stopped a
+    /// moment ago, so each voter must have responded since the learner has caught up.
+    fn has_joined(&self, member: &Member) -> bool {
+        let Some(current_for) = self.observed(member).current_for else { return false };
+        let is_running = |voter: &Member| {
+            let MemberObservation { silence, absence, .. } = self.observed(voter);
+            absence.is_none() && silence.is_some_and(|span| span < current_for)
+        };
+        let mut voters = self.members.iter().filter(|it| !it.learner && it.id != self.leader);
+        let has_announced = member.formats.is_some();
+        member.is_joining()
+            && has_announced
+            && (member.candidacy.never_votes || (self.chooses_voters() && voters.all(is_running)))
+    }
+
+    /// Returns whether a learner has been silent for `remove_after`.
+    fn is_gone(&self, member: &Member) -> bool {
+        self.settings.is_enabled
+            && member.is_evictable()
+            && self.observed(member).absence >= Some(self.settings.remove_after)
     }
 
     fn observed(&self, member: &Member) -> MemberObservation {

@@ -86,6 +86,23 @@ impl Config {
         self
     }
 
+    /// Sets the zone of this replica: the rack or the data center that can fail as a whole.
+    ///
+    /// With the [autopilot](Self::autopilot), the leader spreads the voters over the zones as
+    /// evenly as the replicas allow. A cluster survives the loss of a zone only if it has three
+    /// zones or more. The name has 1 to 255 bytes, and may change with each start. Default: none.
+    /// All replicas without a zone count as one zone.
+    ///
+    /// ```
+    /// let config = quorate::Config::new("a", "/var/lib/app/a").zone("eu-west-1a");
+    /// assert!(config.validate().is_ok());
+    /// ```
+    #[must_use]
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.zone = Some(zone.into());
+        self
+    }
+
     /// Sets a label of the cluster. A node joins only a cluster whose members have the same label.
     ///
     /// It protects against seeds that lead to the wrong cluster, and is no secret. It has 1 to 255

@@ -62,6 +62,7 @@ macro_rules! define_config {
             pub(crate) seeds: Vec<String>,
             pub(crate) cluster_token: String,
             pub(crate) address: Option<String>,
+            pub(crate) zone: Option<String>,
             pub(crate) vfs: VfsSetting,
             /// Only tests change this.
             pub(crate) formats: FormatRange,
@@ -85,6 +86,7 @@ macro_rules! define_config {
                     seeds: Vec::new(),
                     cluster_token: "quorate".into(),
                     address: None,
+                    zone: None,
                     vfs: VfsSetting::default(),
                     formats: FormatRange::SUPPORTED,
                     $($name: $default,)*
@@ -122,6 +124,7 @@ macro_rules! define_config {
             seeds: Vec<String>,
             cluster_token: Option<String>,
             address: Option<String>,
+            zone: Option<String>,
             $($name: Option<FileValue<$parameter, { is_size(stringify!($name)) }>>,)*
         }
 
@@ -132,6 +135,7 @@ macro_rules! define_config {
                     wal_dir: file.wal_dir,
                     seeds: file.seeds,
                     address: file.address,
+                    zone: file.zone,
                     ..Self::new(file.name, file.data_dir)
                 };
                 if let Some(token) = file.cluster_token {
@@ -173,14 +177,23 @@ define_config! {
     request_timeout(Duration): Option<Duration> = None,
         range (ms(1), Duration::MAX);
 
-    /// Sets the minimum number of voters of the cluster.
+    /// Sets the number of voters of the cluster. Further replicas are standbys.
     ///
-    /// A new cluster accepts writes once a majority of this number have joined it, and the leader
-    /// never [removes](Self::remove_after) a voter below it. Further replicas vote too. The cluster
-    /// keeps the value of its founder, and a replica with another value logs a warning: change it
-    /// with [`Members::set_voters`](crate::members::Members::set_voters).
+    /// A new cluster accepts writes once a majority of this number have joined it. The leader then
+    /// [moves the votes](crate::guides::life_of_a_member#voters-and-standbys) as replicas come and
+    /// go. Without the [autopilot](Self::autopilot), only the opening depends on this number.
+    ///
+    /// The cluster keeps the value of its founder, and a replica with another value logs a warning:
+    /// change it with [`Members::set_voters`](crate::members::Members::set_voters).
     /// Default: 3 with [seeds](Self::seeds), and 1 without. Minimum: 1. Maximum: 32.
     voters(usize): Option<usize> = None, range (1, MAX_MEMBERS);
+
+    /// Sets whether this replica may become a voter.
+    ///
+    /// Set `false` for each replica without a persistent volume. It serves all calls, and its loss
+    /// never affects the quorum. It cannot found a cluster. A voter that restarts with `false`
+    /// keeps its vote until a standby can take it. Default: `true`.
+    may_vote(bool): bool = true;
 
     /// Sets whether the replicas found a cluster by themselves when all of them are empty.
     ///
@@ -197,7 +210,8 @@ define_config! {
     /// Sets whether the cluster adds and removes members by itself.
     ///
     /// With `true`, each replica that the transport authenticates may join, move, or take the place
-    /// of a silent member with its name. The leader also [removes](Self::remove_after) members.
+    /// of a silent member with its name. The leader also chooses the [voters](Self::voters), and
+    /// [removes](Self::remove_after) silent members.
     ///
     /// With `false`, a new name joins only at an address that
     /// [`Members::invite`](crate::members::Members::invite) has reserved. A founder reserves the
@@ -208,24 +222,17 @@ define_config! {
 
     /// Sets how long a member may be silent before the leader removes it.
     ///
-    /// The leader keeps at least [`voters`](Self::voters) voters. Time without a leader does not
-    /// count. If the replica starts again later, it joins as a new member. Use the same value on
-    /// all members. A learner that is meant to stay one is never removed. Default: 5 minutes.
-    /// Minimum: 1 ms.
-    ///
-    /// A replica that joins with a new name takes the place of a silent voter earlier: when that
-    /// voter has been silent for [`promotion_delay`](Self::promotion_delay).
+    /// A voter stays until a standby has taken its vote, and a learner that is meant to stay one is
+    /// never removed. Time without a leader does not count. If the replica starts again later, it
+    /// joins as a new member. Use the same value on all members. Default: 5 minutes. Minimum: 1 ms.
     remove_after(Duration): Duration = ms(300_000), range (ms(1), Duration::MAX);
 
-    /// Sets how long a new member must keep up with the leader before it becomes a voter.
+    /// Sets how long a member must keep up with the leader before a non-urgent promotion.
     ///
-    /// The delay keeps a member that fails soon after its start out of the quorum. It does not
-    /// apply while the cluster has fewer than [`voters`](Self::voters) voters, not counting the
-    /// former member of a replica that heals. Only the setting of the leader counts, so use the
-    /// same value on all members. Default: 10 s.
-    ///
-    /// With the [autopilot](Self::autopilot), a replica that joins with a new name also takes the
-    /// place of a voter that has been silent for this long.
+    /// The delay keeps a member that fails soon after its start out of the quorum. It applies when
+    /// the leader spreads the voters over [zones](Self::zone), to the replacement of a running
+    /// voter, and to additional voters without the [autopilot](Self::autopilot). Only the setting
+    /// of the leader counts, so use the same value on all members. Default: 10 s.
     promotion_delay(Duration): Duration = ms(10_000);
 
     /// Sets the time after which the leader withdraws an unused

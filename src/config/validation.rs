@@ -55,6 +55,7 @@ impl Config {
         if let Some(address) = &self.address {
             check_text("address", address, MAX_ADDRESS_BYTES)?;
         }
+        self.zone.iter().try_for_each(|zone| check_text("zone", zone, MAX_NAME_BYTES))?;
         check_range("the number of seeds", Some(self.seeds.len()), 0, MAX_MEMBERS)?;
         self.seeds.iter().try_for_each(|seed| check_text("a seed", seed, MAX_ADDRESS_BYTES))
     }

@@ -45,9 +45,8 @@ pub(super) fn command(command: &Command) -> String {
         },
         Command::Unclaim(it) => format!("release a claim in {}", quote(&it.queue)),
         Command::Compact { revision } => format!("compact at revision {revision}"),
-        Command::Announce { version, .. } => {
-            format!("announce a start of version {}", quote(version))
-        }
+        Command::Announce(it) if it.candidacy.is_closing => "announce a close".to_owned(),
+        Command::Announce(it) => format!("announce a start of version {}", quote(&it.version)),
         Command::ChangeMembers(change) => member_change(change),
         Command::FinishChange { requested_at, refusal, .. } => {
             let verb = if refusal.is_some() { "refuse" } else { "finish" };
@@ -77,6 +76,12 @@ fn member_change(change: &MemberChange) -> String {
         MemberChange::Invite(it) => format!("invite {} at {}", quote(&it.name), quote(&it.address)),
         MemberChange::Bind { id, .. } => format!("bind member {id} to its directory"),
         MemberChange::Promote { id, .. } => format!("promote member {id}"),
+        MemberChange::MoveVotes { promoted, demoted, .. } => {
+            let promoted = promoted.iter().map(|id| format!("promote {id}"));
+            let demoted = demoted.iter().map(|id| format!("demote {id}"));
+            format!("move votes: {}", list(Vec::from_iter(promoted.chain(demoted)).into_iter()))
+        }
+        MemberChange::MarkStandby { id } => format!("make member {id} a standby"),
         MemberChange::Demote { id } => format!("demote member {id}"),
         MemberChange::Remove { id } => format!("remove member {id}"),
         MemberChange::Evict { id } => format!("remove the silent member {id}"),

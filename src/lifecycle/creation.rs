@@ -113,7 +113,7 @@ impl Creation {
         }
         let address = EnvelopeAddress { node: identity.node, incarnation, ..address };
         let peers = Peers::of_new_member(address, self.member.view.clone());
-        node.cx = node.cx.successor(identity, peers);
+        node.cx = node.cx.for_new_member(identity, peers);
         let metadata = snapshot.as_ref().map(|file| file.metadata.clone()).unwrap_or_default();
         let hard_state = HardState::after(&metadata);
         let log = StoredLog { hard_state, metadata, snapshot, ..StoredLog::default() };
@@ -133,7 +133,7 @@ impl Creation {
         let NewMember { plan, view, .. } = &self.member;
         let UnusedDirectory { cause, old_files } = &self.directory;
         let (id, is_founder) = (plan.identity.node, !plan.genesis.members.is_empty());
-        let replaces = view.members.iter().any(|it| it.name == cx.settings.name && it.id != id);
+        let replaces = view.get(id).is_some_and(|own| own.has_predecessor);
         let reason = (replaces || *cause != SearchCause::Empty).then(|| cause.to_string());
         healing.count += u64::from(reason.is_some());
         if matches!(old_files, OldFiles::SetAside { is_fault: true, .. }) {

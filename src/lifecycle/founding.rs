@@ -72,12 +72,14 @@ fn existing_data(node: &NodeView<'_>) -> Option<Error> {
 fn is_first_of_empty_nodes(node: &NodeView<'_>) -> bool {
     let own = (node.cx.settings.name.as_str(), node.cx.own_address());
     let is_empty_and_later = |(contact, report): (&Contact, &NodeReport)| {
-        report.is_empty && (contact.name.as_str(), contact.address.as_str()) >= own
+        let is_later = (contact.name.as_str(), contact.address.as_str()) >= own;
+        report.is_empty && (is_later || report.never_votes)
     };
     // A member that waits for its first snapshot knows a cluster, which may still have data.
     let can_ask = node.cx.settings.seeds.iter().any(|seed| seed != own.1);
     node.is_empty()
         && node.may_search()
+        && node.cx.settings.may_vote
         && (can_ask || !node.stage.is_member())
         && node.search.all_reports().all(is_empty_and_later)
         && node.silent_seeds().is_empty()

@@ -5,17 +5,19 @@
 //! | an unused invitation for the address | binds the node that answers there | the same |
 //! | a member with the name that responds | refuses | the same |
 //! | a silent member with the name | replaces it | the same, if it has the address too |
-//! | none of these | adds a learner | refuses |
+//! | none of these | adds a learner, if necessary in place of a silent one | refuses |
 //!
 //! The node repeats its request until an answer shows that the change is committed.
 
 use super::view::NodeView;
-use crate::ids::Incarnation;
+use crate::ids::{Incarnation, NodeId};
 use crate::membership::ClusterView;
+use crate::replication::Context;
 use crate::replication::members::{
-    Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe, removal_proof,
+    Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe, outdated_proof,
+    removal_proof,
 };
-use crate::state_machine::{InviteCommand, Member, MemberChange};
+use crate::state_machine::{InviteCommand, Member, MemberChange, MemberRejection, check_joining};
 
 /// Returns the answer to a probe, and the change that gives its sender a place.
 pub(super) fn answer(
@@ -34,25 +36,34 @@ pub(super) fn answer(
             Some(view) => (Some(view), Ok(None)),
             None => (None, let_join(node, from, join)),
         },
+        _ if is_outdated(node, &probe.sender) => (None, Ok(None)),
         _ => (view_for_member(node, from, &probe.sender), Ok(None)),
     };
     // A reason can list many addresses. A character has up to 4 bytes.
     let shorten = |reason: &String| reason.chars().take(MAX_REASON_BYTES / 4).collect();
     let refusal = decision.as_ref().err().map(shorten);
-    let removal_proofs =
-        if view.is_none() { removal_proofs(node, &probe.sender) } else { Vec::new() };
+    let proofs = if view.is_none() { proofs(node, &probe.sender) } else { Vec::new() };
     let (nonce, target) = (probe.nonce, probe.target.clone());
-    (Answer { nonce, target, sender, view, refusal, removal_proofs }, decision.ok().flatten())
+    (Answer { nonce, target, sender, view, refusal, proofs }, decision.ok().flatten())
 }
 
-/// Returns the proofs for a removed member, which may know none of the current members.
-fn removal_proofs(node: &NodeView<'_>, report: &NodeReport) -> Vec<u64> {
-    let members = node.members;
-    let Some((id, _)) = report.member.filter(|(id, _)| members.is_removed(*id)) else {
-        return Vec::new();
-    };
-    let prove = |secret: &u64| removal_proof(*secret, id, members.may_return(id));
-    node.cx.peers.view.secrets.iter().map(prove).collect()
+/// Returns the proofs for a member that was removed or is an old copy.
+///
+/// Its hellos may reach no current member, and the replies may go to the newer copy.
+fn proofs(node: &NodeView<'_>, report: &NodeReport) -> Vec<u64> {
+    let Some((id, (_, boot))) = report.member else { return Vec::new() };
+    let (members, secrets) = (node.members, node.cx.peers.view.secrets.iter());
+    if members.is_removed(id) {
+        return secrets.map(|secret| removal_proof(*secret, id, members.may_return(id))).collect();
+    }
+    let is_outdated = is_outdated(node, report);
+    secrets.filter(|_| is_outdated).map(|secret| outdated_proof(*secret, id, boot)).collect()
+}
+
+fn is_outdated(node: &NodeView<'_>, report: &NodeReport) -> bool {
+    let Some((id, (incarnation, boot))) = report.member else { return false };
+    let member = node.members.get(id).filter(|it| it.incarnation == Some(incarnation));
+    node.has_own_state() && member.is_some_and(|member| boot.contradicts(member.boot))
 }
 
 /// Returns the view if a committed entry has bound a member at this place to `incarnation`.
@@ -94,8 +105,23 @@ fn let_join(
     let subject = format_args!("the cluster, whose leader supports {},", node.cx.settings.formats);
     join.formats.check(node.cx.format, subject).map_err(|error| error.to_string())?;
     let change = change_for(node, from, join)?;
-    node.members.check(&change).map_err(|rejection| rejection.to_string())?;
-    Ok(Some(change))
+    if matches!(change, MemberChange::Invite(InviteCommand { replaces: None, .. })) {
+        let responding = node.members.iter().filter(|member| !node.cx.peers.is_lost(member.id));
+        check_joining(responding).map_err(|rejection| rejection.to_string())?;
+    }
+    match (node.members.check(&change), most_silent_learner(node)) {
+        (Ok(()), _) => Ok(Some(change)),
+        (Err(MemberRejection::TooManyMembers(_)), Some(id)) => Ok(Some(MemberChange::Evict { id })),
+        (Err(rejection), _) => Err(rejection.to_string()),
+    }
+}
+
+/// Returns the learner that yields its place in a full list.
+fn most_silent_learner(node: &NodeView<'_>) -> Option<NodeId> {
+    let Context { peers, settings, .. } = node.cx;
+    let absence = |it: &Member| Some((peers.by_id.get(&it.id)?.lost_for(settings.tick)?, it.id));
+    let learners = node.members.iter().filter(|it| settings.autopilot && it.is_evictable());
+    learners.filter_map(absence).max().map(|(_, id)| id)
 }
 
 fn change_for(

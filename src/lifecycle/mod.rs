@@ -51,7 +51,7 @@ use crate::replication::envelope::EnvelopeAddress;
 #[cfg(any(test, feature = "internals"))]
 use crate::replication::inspect::{BoundedSize, NodeInspector, ReplicaView};
 use crate::replication::io::{Input, Output};
-use crate::replication::members::{HelloHandler, MemberInput, SecretSeed, member_list};
+use crate::replication::members::{HelloHandler, MemberInput, ReportedMembers, SecretSeed};
 use crate::replication::{
     Context, DueWork, GarbageCollector, NodeIdentity, NodeState, Peers, Replica, ReplicaSettings,
     StoredLog, successor,
@@ -198,6 +198,11 @@ impl NodeCore {
         if let Stage::Member(replica) = &mut self.stage {
             replica.tick(&mut self.node, ticks, awaits_other_cluster);
             StageHandler::new(self).drop_ended_replica()?;
+        } else {
+            // The last messages of a former member have left. Its connections would compete with
+            // those of a newer copy.
+            self.node.cx.peers.by_id.clear();
+            self.node.cx.publish_peers();
         }
         self.advance_search()?;
         let obstacle = obstacle(&self.view());
@@ -267,9 +272,15 @@ impl NodeCore {
 
     /// Returns the members in the state of this node.
     pub fn member_list(&self) -> MemberList {
-        let (NodeState { cx, disk, .. }, members) = (&self.node, self.machine().members());
-        let report = |it: &Replica| it.health.report(cx, members, &it.consensus, disk);
-        member_list(cx, members, &self.stage.replica().map(report).unwrap_or_default())
+        ReportedMembers::new(&self.node, self.stage.replica()).list()
+    }
+
+    /// Returns whether a closing node must wait until the votes have moved.
+    ///
+    /// A member whose disk takes no entries would not learn of the move.
+    pub fn delays_close(&self) -> bool {
+        !self.node.disk.is_rejecting()
+            && self.stage.replica().is_some_and(|replica| replica.delays_close(&self.node))
     }
 
     /// Returns the address at which the other nodes reach this one.

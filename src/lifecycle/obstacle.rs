@@ -1,10 +1,10 @@
-//! Why this node takes no part in a cluster, for its status, its log and its timeout errors.
+//! Why this node is not ready, for its status, its log and its timeout errors.
 
 use super::Stage;
 use super::healing::UnusedDirectory;
 use super::view::NodeView;
-use crate::membership::MemberState;
-use crate::replication::members::{Contact, NodeReport};
+use crate::membership::{MemberState, PromotionDelay};
+use crate::replication::members::{Contact, NodeReport, ReportedMembers};
 use crate::replication::{Context, Replica};
 use crate::time::Instant;
 use crate::vec_map::VecSet;
@@ -62,17 +62,60 @@ pub(super) fn obstacle(node: &NodeView<'_>) -> Option<String> {
         (Stage::Member(replica), MemberState::Joining) if waits_for_state(replica) => {
             lost_quorum(node).or_else(|| Some(joining_obstacle(node, replica)))
         }
-        _ if node.cx.has_contact() => None,
-        (_, state) => lost_quorum(node).or_else(|| seed_problem(node)).or_else(|| {
-            let text = match state {
-                MemberState::Starting => "too few other members have responded since the start",
-                MemberState::Joining if !node.stage.is_admitted() => {
-                    "no member has confirmed this one: if it was removed, empty its directory"
-                }
-                _ => return None,
-            };
-            Some(text.to_owned())
+        _ if node.cx.has_contact() => refused_vote(node),
+        (_, state) => lost_quorum(node).or_else(|| seed_problem(node)).or_else(|| match state {
+            MemberState::Starting => Some(format!(
+                "too few other members have responded since the start: {}",
+                quorum_advice(node)
+            )),
+            MemberState::Joining if !node.stage.is_admitted() => Some(
+                "no member has confirmed this one: if it was removed, empty its directory".into(),
+            ),
+            _ if node.cx.role.leader.is_some() => None,
+            _ => Some(format!("this member has no leader: {}", quorum_advice(node))),
         }),
+    }
+}
+
+/// Returns why a node without an [`obstacle`] is not ready. Usually it only has to wait.
+pub(super) fn pending_step(node: &NodeView<'_>, members: &ReportedMembers<'_>) -> Option<String> {
+    let step = match (node.stage, node.members.get(node.cx.identity.node)) {
+        (Stage::Halted(_, error), _) => return Some(error.to_string()),
+        (Stage::Creating(_), _) => "creates its data directory",
+        (_, None) => "receives its first snapshot",
+        _ if node.cx.role.leader.is_none() => "waits for the election of a leader",
+        (_, Some(own)) if members.has_final_role(own) => return None,
+        (_, Some(own)) => match members.promotion_delay(own) {
+            Some(PromotionDelay::NotNeeded) | None => "waits for a change of the members",
+            Some(delay) => return Some(format!("this member does not vote: it {delay}")),
+        },
+    };
+    Some(format!("this member {step}"))
+}
+
+/// Returns the remedy if this member replaces a voter, but may not take its vote.
+fn refused_vote(node: &NodeView<'_>) -> Option<String> {
+    let own = node.members.get(node.cx.identity.node).filter(|own| own.candidacy.never_votes)?;
+    let old = node.members.get(own.replaces?).filter(|old| !old.learner)?;
+    Some(format!(
+        "this member replaces the voter {:?}, but may_vote is false: start a replica that may vote",
+        old.name
+    ))
+}
+
+/// Names the voters that have not answered the probes of this member.
+fn quorum_advice(node: &NodeView<'_>) -> String {
+    let (own, voters) = (node.cx.peers.address, node.cx.peers.view.members.iter());
+    let has_answered = |name| {
+        node.search.answers().any(|(contact, report)| {
+            contact.name == name && report.cluster == own.cluster && !report.is_healing
+        })
+    };
+    let others = voters.filter(|it| it.is_voter && it.id != own.node).map(|it| it.name.as_str());
+    let missing: VecSet<_> = others.filter(|name| !has_answered(*name)).collect();
+    match Vec::from_iter(missing) {
+        missing if missing.is_empty() => "all voters answer: if this lasts, read their logs".into(),
+        missing => format!("the voters {missing:?} are missing: start them, or check the network"),
     }
 }
 
@@ -104,10 +147,10 @@ fn founding_obstacle(node: &NodeView<'_>) -> String {
         );
     }
     let members = node.members;
-    let (voters, min_voters) = (members.voter_count(), members.min_voters());
+    let (voters, target_voters) = (members.voter_count(), members.target_voters());
     format!(
-        "the new cluster has {voters} of {min_voters} voters, and opens with {}: {}",
-        min_voters / 2 + 1,
+        "the new cluster has {voters} of {target_voters} voters, and opens with {}: {}",
+        target_voters / 2 + 1,
         founding_advice(node)
     )
 }

@@ -13,6 +13,8 @@
 //! each probe to a member contains its name. With the autopilot, a node that has this name asks the
 //! sender like a seed.
 
+use std::time::Duration;
+
 use super::creation::NewMember;
 use super::founding::{self, PendingFounding};
 use super::view::{NodeView, ProbeTargets};
@@ -22,8 +24,8 @@ use crate::ids::ClusterId;
 use crate::membership::{ClusterView, MAX_LISTED_MEMBERS};
 use crate::replication::io::{Output, Response};
 use crate::replication::members::{
-    Answer, Contact, FoundRequest, JoinRequest, NodeReport, Probe, SearchInput, SearchMessage,
-    SecretSeed, removal_proof,
+    Answer, Contact, FoundRequest, JoinRequest, NodeReport, Probe, ReplicaEnd, SearchInput,
+    SearchMessage, SecretSeed, outdated_proof, removal_proof,
 };
 use crate::replication::{Context, NodeIdentity};
 use crate::state_machine::{MemberChange, Membership};
@@ -56,6 +58,9 @@ pub struct Search {
     pub(super) prober: Option<(Instant, (Contact, ClusterId))>,
     /// Since when this member of an unopened cluster has had answers from an open one.
     pub(super) rival_seen_at: Option<Instant>,
+    /// Since when there has been a refusal or a rejection without a break.
+    refused_since: Option<Instant>,
+    last_round_at: Instant,
     next_round_at: Instant,
     /// When to repeat the request to join. It is soon only after an answer, to spare a slow leader.
     next_request_at: Instant,
@@ -74,6 +79,8 @@ impl Search {
             rejection: None,
             prober: None,
             rival_seen_at: None,
+            refused_since: None,
+            last_round_at: now,
             next_round_at: now,
             next_request_at: now,
             founding: None,
@@ -139,8 +146,8 @@ impl Search {
 pub(super) enum SearchOutcome {
     /// The node founds a cluster, or a leader has accepted it.
     Create(Box<NewMember>),
-    /// Another node has proved that this member was removed.
-    Removed { may_return: bool },
+    /// Another node has proved that this member must end.
+    End(ReplicaEnd),
     /// This leader requests the change that gives another node its place.
     Request(MemberChange),
 }
@@ -164,6 +171,11 @@ impl<'a> SearchHandler<'a> {
 
     /// Starts a call of `found`.
     pub(super) fn start_founding(&mut self, request: FoundRequest) -> Option<SearchOutcome> {
+        if !self.cx.settings.may_vote {
+            let text = "may_vote is false: found the cluster on a replica that may vote";
+            self.cx.fail(request.request_id, ErrorKind::Config, text);
+            return None;
+        }
         if self.search.founding.is_some() {
             let text = "another call is founding a cluster on this node";
             self.cx.fail(request.request_id, ErrorKind::ClusterExists, text);
@@ -194,6 +206,8 @@ impl<'a> SearchHandler<'a> {
         refusal.take_if(|(at, _)| now.since(*at) >= max_age);
         rejection.take_if(|(at, _)| now.since(*at) >= max_age);
         prober.take_if(|(at, _)| now.since(*at) >= max_age);
+        let is_refused = refusal.is_some() || rejection.is_some();
+        self.search.refused_since = self.search.refused_since.or(Some(now)).filter(|_| is_refused);
         self.search.rival_seen_at =
             self.view().open_rival().map(|_| self.search.rival_seen_at.unwrap_or(now));
         if let Some(founder) = self.advance_founding() {
@@ -207,17 +221,23 @@ impl<'a> SearchHandler<'a> {
 
     fn send_due_probes(&mut self) {
         let now = self.cx.now;
+        let chosen = self.view().cluster_to_join();
+        // Many replicas can start at once. One that hears an open cluster has little to learn.
+        let has_found = self.search.answers().any(|(contact, report)| {
+            report.is_open && chosen.as_ref().is_some_and(|(_, at)| *at == contact.address)
+        });
+        let is_early = has_found && now.since(self.search.last_round_at) < self.max_pause();
         let mut targets = ProbeTargets::new();
-        if now >= self.search.next_round_at {
+        if now >= self.search.next_round_at && !is_early {
             targets = self.view().search_targets();
         }
         // An empty round does not count, so a node that loses its leader probes at once.
         if !targets.is_empty() {
-            self.search.next_round_at = now.after(self.cx.settings.election / 2);
+            self.search.last_round_at = now;
+            self.search.next_round_at = self.retry_at(self.cx.settings.election / 2);
         }
-        let chosen = self.view().cluster_to_join();
         if let Some((_, leader)) = chosen.as_ref().filter(|_| now >= self.search.next_request_at) {
-            self.search.next_request_at = now.after(self.cx.settings.election / 2);
+            self.search.next_request_at = self.retry_at(self.cx.settings.election / 2);
             targets.insert(leader.clone(), None);
         }
         let join = chosen.map(|(cluster, _)| {
@@ -229,8 +249,20 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
+    /// Returns the end of a pause. It lasts an eighth of the time since the first refusal.
+    fn retry_at(&self, min: Duration) -> Instant {
+        let refused_for = self.search.refused_since.map(|at| self.cx.now.since(at));
+        self.cx.now.after((refused_for.unwrap_or_default() / 8).clamp(min, self.max_pause()))
+    }
+
+    /// Returns the longest pause between two probes, which a report outlives.
+    fn max_pause(&self) -> Duration {
+        self.cx.settings.election * (REPORT_TIMEOUTS - 1)
+    }
+
     /// Sends a probe, with the nonce and the report of this node.
     pub(super) fn probe(&mut self, probe: Probe) {
+        self.cx.counters.probes += 1;
         let nonce = self.search.nonce(&probe.target);
         let probe = Probe { nonce, sender: self.view().own_report(), ..probe };
         self.send_to(probe.target.clone(), &SearchMessage::Probe(probe));
@@ -299,7 +331,7 @@ impl<'a> SearchHandler<'a> {
     }
 
     fn on_answer(&mut self, from: &Contact, answer: Answer) -> Option<SearchOutcome> {
-        let Answer { nonce, target, sender, view, refusal, removal_proofs } = answer;
+        let Answer { nonce, target, sender, view, refusal, proofs } = answer;
         if nonce != self.search.nonce(&target) {
             return None;
         }
@@ -308,7 +340,7 @@ impl<'a> SearchHandler<'a> {
         let chosen = self.view().cluster_to_join();
         if let Some((_, leader)) = chosen.filter(|(chosen, _)| *chosen == cluster) {
             if target == leader {
-                let soon = self.cx.now.after(self.cx.settings.heartbeat);
+                let soon = self.retry_at(self.cx.settings.heartbeat);
                 self.search.next_request_at = self.search.next_request_at.min(soon);
             }
             if let Some(reason) = refusal {
@@ -322,7 +354,7 @@ impl<'a> SearchHandler<'a> {
             self.learn_view(&view);
         }
         self.learn_route(from, &sender);
-        self.proved_removal(&removal_proofs).or_else(|| self.advance())
+        self.proved_end(&proofs).or_else(|| self.advance())
     }
 
     /// Adopts a newer view of this cluster, so that the hellos reach its current members.
@@ -337,15 +369,18 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
-    /// Accepts that this member was removed, if a node proves it with the newest known secret.
-    fn proved_removal(&self, proofs: &[u64]) -> Option<SearchOutcome> {
-        let secret = *self.cx.peers.view.secrets.last()?;
-        let id = self.cx.identity.node;
-        let is_proved =
-            |may_return: &bool| proofs.contains(&removal_proof(secret, id, *may_return));
-        let may_return = [false, true].into_iter().find(is_proved)?;
-        (self.stage.is_member() && !self.cx.has_contact())
-            .then_some(SearchOutcome::Removed { may_return })
+    /// Accepts that this member must end, if a node proves it with the newest known secret.
+    fn proved_end(&self, proofs: &[u64]) -> Option<SearchOutcome> {
+        let is_in_doubt = self.stage.is_member() && !self.cx.has_contact();
+        let secret = *self.cx.peers.view.secrets.last().filter(|_| is_in_doubt)?;
+        let NodeIdentity { node: id, boot, .. } = self.cx.identity;
+        let ends = [
+            (removal_proof(secret, id, false), ReplicaEnd::Removed { may_return: false }),
+            (removal_proof(secret, id, true), ReplicaEnd::Removed { may_return: true }),
+            (outdated_proof(secret, id, boot), ReplicaEnd::Outdated),
+        ];
+        let (_, end) = ends.into_iter().find(|(proof, _)| proofs.contains(proof))?;
+        Some(SearchOutcome::End(end))
     }
 
     /// Sends the messages for a silent member to the address at which it has just spoken.

@@ -89,9 +89,7 @@ impl<'a> StageHandler<'a> {
     pub(super) fn on_search_outcome(&mut self, outcome: SearchOutcome) -> Result<()> {
         match outcome {
             SearchOutcome::Create(member) => self.create(*member),
-            SearchOutcome::Removed { may_return } => {
-                self.drop_replica(ReplicaEnd::Removed { may_return })
-            }
+            SearchOutcome::End(end) => self.drop_replica(end),
             SearchOutcome::Request(change) => {
                 let Stage::Member(replica) = self.stage else { unreachable!("this node leads") };
                 let command = Command::ChangeMembers(Box::new(change));

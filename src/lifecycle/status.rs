@@ -1,13 +1,13 @@
 //! The status of the core of a node.
 
 use super::NodeCore;
-use super::obstacle::obstacle;
+use super::obstacle::{obstacle, pending_step};
 use crate::format::Format;
 use crate::ids::{Index, NodeId, Revision, Term};
 use crate::membership::MemberState;
 use crate::replication::consensus::{RaftRole, RoleInfo};
+use crate::replication::members::ReportedMembers;
 use crate::replication::{NodeCounters, NodeState};
-use crate::state_machine::Member;
 
 /// The status of a node at one moment.
 #[derive(Clone, Debug)]
@@ -53,6 +53,7 @@ impl CoreStatus {
         let RoleInfo { role, term, leader } = replica.map_or(cx.role, |it| it.consensus.role());
         let saved = replica.and_then(|replica| replica.snapshots.saved.as_ref());
         let (reader, own) = (machine.reader(), machine.members().get(cx.identity.node));
+        let (view, members) = (core.view(), ReportedMembers::new(&core.node, replica));
         Self {
             format: cx.format,
             role,
@@ -74,8 +75,8 @@ impl CoreStatus {
             failed_writes: writes.failed,
             counters: cx.counters,
             is_disk_full: core.node.disk.is_full(),
-            state: core.view().member_state(),
-            obstacle: obstacle(&core.view()),
+            state: view.member_state(),
+            obstacle: obstacle(&view).or_else(|| pending_step(&view, &members)),
             healings: core.healing.count,
             divergence_alarm: core.node.is_diverged()
                 || replica.is_some_and(|replica| replica.checks.has_alarm),
@@ -83,7 +84,7 @@ impl CoreStatus {
             is_ready: core.stage.is_admitted()
                 && cx.is_open
                 && leader.is_some()
-                && own.is_some_and(Member::has_final_role),
+                && own.is_some_and(|own| members.has_final_role(own)),
         }
     }
 }

@@ -75,6 +75,7 @@ impl NodeView<'_> {
             is_open: self.cx.is_open,
             leader: leader.filter(|_| self.cx.has_contact()).and_then(address_of),
             member: self.stage.is_member().then_some((node, (incarnation, boot))),
+            never_votes: !self.cx.settings.may_vote,
         }
     }
 
@@ -165,10 +166,13 @@ impl NodeView<'_> {
         Some((best.cluster, best.leader.clone()?)).filter(|_| !has_place && !is_busy)
     }
 
-    /// Returns the names of this node and of all nodes that it has heard of, with its token.
+    /// Returns the names of this node and of the possible voters that it has heard of.
     pub(super) fn known_replicas(&self) -> VecSet<&str> {
         let settings = &self.cx.settings;
-        let others = self.search.all_reports().filter(|(_, it)| it.accepts(&settings.token));
+        let others = self
+            .search
+            .all_reports()
+            .filter(|(_, it)| it.accepts(&settings.token) && !it.never_votes);
         others.map(|(contact, _)| contact.name.as_str()).chain([settings.name.as_str()]).collect()
     }
 }

@@ -26,8 +26,8 @@ pub struct MemberList {
     pub version: Index,
     /// The leader, as far as this member knows; `None` if there is none.
     pub leader: Option<NodeId>,
-    /// The minimum number of voters: see [`Config::voters`](crate::Config::voters).
-    pub min_voters: usize,
+    /// The intended number of voters: see [`Config::voters`](crate::Config::voters).
+    pub target_voters: usize,
     /// The members, in the order of their ids.
     pub members: Vec<MemberInfo>,
 }
@@ -63,9 +63,12 @@ pub struct MemberInfo {
     pub address: String,
     /// Whether the member votes.
     pub role: MemberRole,
-    /// Whether the member counts for the quorum, or has started and is meant to stay a learner.
+    /// The [zone](crate::Config::zone) that the member has last started with.
+    pub zone: Option<String>,
+    /// Whether the member counts for the quorum, or the cluster does not need its vote.
     ///
-    /// This is false while the member joins or replaces another one, and while it is removed.
+    /// This is false while the member joins, replaces another one or is removed. For a standby, it
+    /// is also false while the member is down, lags, has a full disk, or is about to get a vote.
     pub has_final_role: bool,
     /// The version of this library that the member has last started with; `None` until then.
     pub version: Option<String>,
@@ -78,7 +81,7 @@ pub struct MemberInfo {
     pub lag: Option<u64>,
     /// The time since the leader last heard from the member; `None` if it never has.
     pub last_heard: Option<Duration>,
-    /// Why the member is not a voter yet; `None` for a voter.
+    /// Why the member is not a voter; `None` for a voter.
     pub promotion_delay: Option<PromotionDelay>,
     /// Whether the member has told the leader that its disk has no room for data.
     pub is_disk_full: bool,
@@ -92,7 +95,11 @@ pub enum MemberRole {
     /// Has an invitation, but has not started yet.
     Invited,
     /// Receives all data and serves all calls, but does not count for the quorum.
+    ///
+    /// The member is still joining, or a caller has made it a learner.
     Learner,
+    /// A learner that the [autopilot](crate::Config::autopilot) keeps in reserve.
+    Standby,
     /// Counts for the quorum, and can become the leader.
     Voter,
 }
@@ -102,12 +109,13 @@ impl fmt::Display for MemberRole {
         f.pad(match self {
             Self::Invited => "invited",
             Self::Learner => "learner",
+            Self::Standby => "standby",
             Self::Voter => "voter",
         })
     }
 }
 
-/// The reason why a member is not a voter yet.
+/// The reason why a member is not a voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -116,7 +124,7 @@ pub enum PromotionDelay {
     NotStarted,
     /// It stays a learner until a caller [promotes](crate::members::Members::promote) it.
     Manual,
-    /// The leader has not heard from it for an election timeout, or there is no leader.
+    /// It has closed or has been silent for an election timeout, or there is no leader.
     Unreachable,
     /// It is receiving a snapshot, or lacks many entries.
     CatchingUp,
@@ -125,10 +133,17 @@ pub enum PromotionDelay {
     /// The leader also reports this while it waits for a silent voter to return, and while a new
     /// cluster waits for an existing one to elect a leader.
     Stabilizing,
+    /// The cluster has its [voters](crate::Config::voters), or waits for more standbys to grow.
+    NotNeeded,
+    /// It is set [never to vote](crate::Config::may_vote).
+    NeverVotes,
+    /// Its disk has no room for data.
+    DiskFull,
 }
 
 impl_encode!(enum PromotionDelay {
-    1: NotStarted, 2: Manual, 3: Unreachable, 4: CatchingUp, 5: Stabilizing
+    1: NotStarted, 2: Manual, 3: Unreachable, 4: CatchingUp, 5: Stabilizing, 6: NotNeeded,
+    7: NeverVotes, 8: DiskFull
 });
 
 impl fmt::Display for PromotionDelay {
@@ -138,7 +153,10 @@ impl fmt::Display for PromotionDelay {
             Self::Manual => "waits for a call to promote",
             Self::Unreachable => "does not respond to the leader",
             Self::CatchingUp => "is catching up",
-            Self::Stabilizing => "has caught up recently",
+            Self::Stabilizing => "has caught up, and waits for its vote",
+            Self::NotNeeded => "is not needed as a voter",
+            Self::NeverVotes => "is set never to vote",
+            Self::DiskFull => "has no room on its disk",
         })
     }
 }

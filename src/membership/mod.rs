@@ -48,10 +48,12 @@ pub struct ViewMember {
     pub address: String,
     pub incarnation: Option<Incarnation>,
     pub is_voter: bool,
+    /// Whether it has taken the place of a member with its name.
+    pub has_predecessor: bool,
 }
 
 impl_encode!(struct ClusterView { version, secrets, members });
-impl_encode!(struct ViewMember { id, name, address, incarnation, is_voter });
+impl_encode!(struct ViewMember { id, name, address, incarnation, is_voter, has_predecessor });
 
 impl ClusterView {
     pub(crate) fn get(&self, id: NodeId) -> Option<&ViewMember> {

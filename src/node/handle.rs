@@ -6,21 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::call::FromResponse;
-use crate::api::{
-    Call, Members, Store, attributes_changed, changed_member, found, transfer_leader, wait_ready,
-};
+use crate::api::{Call, Members, Store, attributes_changed, found, transfer_leader, wait_ready};
 use crate::application_code::panic_text;
-use crate::backend::{Backend, Request, Submission, SubmitMode};
+use crate::backend::Backend;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
-use crate::lifecycle::NodeCore;
-use crate::membership::MemberState;
 use crate::remote::ClientServer;
 use crate::state_machine::StateSnapshot;
-use crate::sync::atomic::Ordering;
-use crate::time::Instant;
 use crate::transport::Transport;
 use crate::vfs::absolute;
 
@@ -140,6 +133,7 @@ impl Node {
     ///
     /// - [`is_cluster_exists`](Error::is_cluster_exists) if this node has data, or another node
     ///   that it hears from. Nothing has changed.
+    /// - [`is_config`](Error::is_config) if this node is set [never to vote](Config::may_vote).
     /// - [`is_halted`](Error::is_halted) if the directory cannot be written.
     pub fn found(&self) -> Call<()> {
         found(&self.store(), Ok(None))
@@ -230,8 +224,8 @@ impl Node {
     /// Waits until there is a leader, and this member is current and counts for the quorum.
     ///
     /// Use this for readiness probes, and before you stop the next member of a rolling update. A
-    /// member that joins or heals counts only after its promotion, which usually takes
-    /// [`promotion_delay`](Config::promotion_delay). A member that is meant to
+    /// [standby](crate::guides::life_of_a_member#voters-and-standbys) is ready without a vote,
+    /// unless the cluster needs its vote. A member that is meant to
     /// [stay a learner](Members::invite_learner) is ready when it is current.
     ///
     /// Reads through this member then see every write that any member acknowledged before this
@@ -396,7 +390,9 @@ impl Node {
     ///    them once it has had no leader for three election timeouts. Meanwhile it ends its
     ///    [sessions](crate::Session) and revokes their leases, so that other sessions can acquire
     ///    their locks and leaderships at once. A session that was given up with
-    ///    [`orphan`](crate::Session::orphan) keeps its lease.
+    ///    [`orphan`](crate::Session::orphan) keeps its lease. In the same time, a voter hands its
+    ///    vote over, if a [standby](crate::guides::life_of_a_member#voters-and-standbys) can take
+    ///    it.
     /// 4. All remaining calls fail, the log records what this member has applied, all threads are
     ///    joined, all files are closed, and the transport is dropped.
     ///
@@ -419,9 +415,8 @@ impl Node {
 
     /// Removes this member from its cluster, and [closes](Self::close) the node.
     ///
-    /// Call this instead of `close` before a replica goes for good. The quorum then shrinks at
-    /// once, and not only after [`remove_after`](Config::remove_after), and also below
-    /// [`voters`](Config::voters). If the replica starts again, it joins as a new member.
+    /// Unlike `close`, this gives up a vote even if no standby takes it, and does not leave the
+    /// removal to [`remove_after`](Config::remove_after). The replica can return as a new member.
     ///
     /// A node that is not [ready](Self::wait_ready) may still have a former member in the cluster.
     /// The call does not remove that one.
@@ -494,102 +489,5 @@ impl NodeShared {
             return Err(self.shutdown_error());
         }
         Ok(snapshot)
-    }
-
-    /// Implements [`Node::close`].
-    fn close(&self, timeout: Duration) -> Result<()> {
-        let until = self.clock.now().after(timeout);
-        self.drain(timeout);
-        self.finish_close(until)
-    }
-
-    /// Implements [`Node::leave`].
-    fn leave(&self, timeout: Duration) -> Result<()> {
-        let until = self.clock.now().after(timeout);
-        self.drain(timeout / 2);
-        let removed = self.remove_own_member(timeout / 2);
-        self.finish_close(until).and(removed)
-    }
-
-    fn remove_own_member(&self, timeout: Duration) -> Result<()> {
-        let state = self.with_core(|core| core.status().state);
-        if matches!(state, MemberState::Searching | MemberState::Healing) {
-            return Ok(());
-        }
-        let (submission, receiver) = Submission::new(Request::Leave, timeout);
-        let submitted = self.submit(submission, SubmitMode::Async);
-        // The request has a deadline of its own, but a transport that blocks can delay it.
-        let late = || Error::new(ErrorKind::Timeout, "the member has not left in time");
-        let result = submitted.and_then(|()| {
-            let received = receiver.recv_timeout(timeout.saturating_add(self.slow_disk_timeout));
-            received.unwrap_or_else(|_| Err(late().with_unknown_outcome()))
-        });
-        match result.and_then(FromResponse::from_response).and_then(changed_member) {
-            // A member learns of its own removal only from the reply that halts it.
-            Err(error) if error.is_removed() => Ok(()),
-            result => result.map(drop),
-        }
-    }
-
-    /// Completes the pending requests, and gives up the leadership and the sessions.
-    fn drain(&self, timeout: Duration) {
-        self.mailbox.start_drain();
-        // The leadership comes first: a leader whose disk hangs can revoke no lease, but the next
-        // leader can.
-        if let Some(to) = self.with_core(NodeCore::successor) {
-            self.request(Request::Transfer(to), timeout / 4);
-        }
-        self.request(Request::EndSessions, timeout / 2);
-    }
-
-    fn finish_close(&self, until: Instant) -> Result<()> {
-        self.shut_down(until)?;
-        match self.halted.get() {
-            Some(cause) if !cause.is_removed() => Err(self.shutdown_error()),
-            _ => Ok(()),
-        }
-    }
-
-    /// Submits a request of the node itself, and waits for the response.
-    ///
-    /// Ignores a failure, because the other members elect a new leader anyway, and leases expire.
-    fn request(&self, request: Request, timeout: Duration) {
-        let (submission, receiver) = Submission::new(request, timeout);
-        if self.submit(submission, SubmitMode::Async).is_ok() {
-            drop(receiver.recv_timeout(timeout));
-        }
-    }
-
-    /// Ends all threads, closes the files and drops the transport.
-    pub(super) fn shut_down(&self, until: Instant) -> Result<()> {
-        let left = || until.since(self.clock.now());
-        let Some(mut open_threads) = self.threads.try_lock_for(left()) else {
-            return Err(Error::new(ErrorKind::Timeout, "another call is still closing the node"));
-        };
-        let Some(threads) = open_threads.as_mut() else { return Ok(()) };
-        let (cluster, member) = (self.ids.cluster(), &*self.name);
-        if !self.is_closing.load(Ordering::Acquire)
-            && self.lease_releases().dequeues.may_hold_items()
-        {
-            tracing::warn!(%cluster, member, "the node ends with undelivered items of queues");
-        }
-        self.signal_shutdown();
-        let joined = threads.join(left());
-        let closed = self.log.close(left());
-        self.snapshots.history().close_files();
-        joined.and(closed).and(self.drop_transport(left()))?;
-        *open_threads = None;
-        tracing::info!(%cluster, member, "closed the member");
-        Ok(())
-    }
-
-    /// Rejects all requests, and signals the threads to end.
-    pub(super) fn signal_shutdown(&self) {
-        self.end_requests();
-        self.is_closing.store(true, Ordering::Release);
-        self.log.stop();
-        // If the queue is full, the snapshot thread ends after its current job.
-        drop(self.snapshot_jobs.try_send(None));
-        self.node_thread.unpark();
     }
 }

@@ -200,6 +200,8 @@ impl LocalCluster {
 
     /// Starts another member, waits until it is ready, and returns its number.
     ///
+    /// It is a standby, unless the cluster lacks [voters](crate::members::Members::set_voters).
+    ///
     /// # Errors
     ///
     /// - [`is_config`](Error::is_config) if 32 members have been started before.

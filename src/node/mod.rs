@@ -19,6 +19,7 @@ mod backup_reader;
 mod blocking_call;
 mod client_thread;
 mod clock;
+mod closing;
 pub(crate) mod driver;
 mod halted;
 mod handle;

@@ -58,7 +58,7 @@ pub struct Status {
     pub cluster: ClusterId,
     /// Whether the node takes part in the cluster.
     pub state: MemberState,
-    /// What keeps the node from serving requests, and what to do about it, as far as it knows.
+    /// Why the node is not ready, and what to do about it. It is set whenever `is_ready` is false.
     ///
     /// Examples are seeds that do not answer or lead to another cluster, a name that is in use, and
     /// a lost quorum. The text is for people, and can change in any release.
@@ -72,8 +72,9 @@ pub struct Status {
     pub format: Format,
     /// Whether the node is running, knows a leader and counts for the quorum.
     ///
-    /// A member that is meant to stay a learner need not count. This is what the member knows by
-    /// itself: [`Node::wait_ready`](crate::Node::wait_ready) also asks a quorum.
+    /// A standby whose vote is not needed, and a member that is meant to stay a learner, need not
+    /// count. This is what the member knows by itself:
+    /// [`Node::wait_ready`](crate::Node::wait_ready) also asks a quorum.
     pub is_ready: bool,
     /// The reason why the node has halted, if it has.
     pub halted: Option<String>,
@@ -258,16 +259,18 @@ impl Status {
             (driver.status(), machine.mvcc().stats(), machine.leases().iter().len())
         };
         let log = shared.log.stats();
+        let has_stopped = shared.has_ended() || shared.mailbox.is_draining();
+        let stop = has_stopped.then(|| shared.shutdown_error().to_string());
         let traffic = TrafficStatus::new(shared, &core);
         Self {
             name: shared.name.clone(),
             id: shared.ids.node(),
             cluster: shared.ids.cluster(),
             state: core.state,
-            obstacle: core.obstacle,
+            obstacle: stop.or(core.obstacle),
             healings: core.healings,
             format: core.format,
-            is_ready: core.is_ready && !shared.has_ended() && !shared.mailbox.is_draining(),
+            is_ready: core.is_ready && !has_stopped,
             halted: shared.halted.get().map(ToString::to_string),
             raft: RaftStatus {
                 role: Role::of(core.role),

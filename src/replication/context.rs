@@ -82,6 +82,8 @@ pub struct NodeCounters {
     pub installed_snapshots: u64,
     /// State checks that have ended without the hash of some voter.
     pub incomplete_checks: u64,
+    /// Probes that this node has sent.
+    pub probes: u64,
     pub repairs: RepairCounts,
     pub dropped: DroppedEnvelopes,
 }
@@ -153,7 +155,7 @@ impl Context {
     }
 
     /// Returns the context of the next member of this node. Only the fields named here continue.
-    pub fn successor(&mut self, identity: NodeIdentity, peers: Peers) -> Self {
+    pub fn for_new_member(&mut self, identity: NodeIdentity, peers: Peers) -> Self {
         Self {
             is_closing: self.is_closing,
             counters: self.counters,

@@ -141,6 +141,11 @@ impl DiskState {
         full.or(self.overdue_since.map(|since| (since, "the disk of this member is too slow")))
     }
 
+    /// Returns whether this member takes no entries for lack of room.
+    pub fn is_rejecting(&self) -> bool {
+        self.rejecting_since.is_some()
+    }
+
     /// Returns whether the disk of this member has no room for data.
     pub fn is_full(&self) -> bool {
         self.own_room() < DiskRoom::Data

@@ -188,7 +188,7 @@ impl<'a> NodeInspector<'a> {
             ("pending deletions", deletions, MAX_PENDING_DELETIONS + MAX_WINDOW),
             ("known deletions", leases.deletions.known.len(), deletions),
             ("proposed deletions", leases.deletions.proposed(), MAX_PROPOSED),
-            ("dedup windows", windows, members),
+            ("dedup windows", windows, machine.members().len()),
             ("stored responses of one member", max_responses, MAX_WINDOW),
             ("known nodes", cx.peers.by_id.len(), MAX_STRANGERS + members),
             ("client origins", origins, MAX_ORIGINS),

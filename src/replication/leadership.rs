@@ -142,13 +142,14 @@ pub fn resign(cx: &Context, machine: &StateMachine, consensus: &mut Consensus) {
     }
 }
 
-/// Returns the most up-to-date active voter, if possible one whose disk is not full.
+/// Returns the most up-to-date active voter that is not closing, if possible with room on its disk.
 ///
 /// `None` if this member does not lead.
 pub fn successor(cx: &Context, machine: &StateMachine, consensus: &Consensus) -> Option<NodeId> {
+    let stays = |id| machine.members().get(id).is_some_and(|it| !it.candidacy.is_closing);
     let peers = consensus.status().peers.into_iter();
     peers
-        .filter(|peer| peer.is_active && machine.conf().voters.contains(&peer.id))
+        .filter(|peer| peer.is_active && machine.conf().voters.contains(&peer.id) && stays(peer.id))
         .max_by_key(|peer| (peer_room(cx, peer.id), peer.matched))
         .map(|peer| peer.id)
 }

@@ -85,6 +85,13 @@ impl PeerInfo {
         self.address == address && self.name == name
     }
 
+    /// Returns for how long it has not responded, if this leader counts it as lost.
+    ///
+    /// A member that cannot receive still sends envelopes, so its `absence` alone is not enough.
+    pub fn lost_for(&self, tick: Duration) -> Option<Duration> {
+        self.is_lost.then(|| self.absence.max(tick.saturating_mul(self.silent_ticks)))
+    }
+
     /// Returns the address to which its messages go.
     pub fn route(&self) -> &str {
         self.detour.as_ref().map_or(&self.address, |(_, address)| address)

@@ -15,7 +15,7 @@ use super::lease_clock::LeaseTicker;
 use super::log_cache::{KEPT_QUEUE_ITEMS, LogCache, LogCacheHandler};
 use super::members::{
     Admission, ChangeCoordinator, ChangeHandler, HealthHandler, HelloHandler, MemberHealth,
-    ReplicaEnd, SecretSeed,
+    ReplicaEnd, ReportedMembers, SecretSeed,
 };
 use super::node_state::NodeState;
 use super::repair::{Repair, RepairHandler};
@@ -53,7 +53,7 @@ pub struct Replica {
     pub apply_queue: ApplyQueue,
     pub(super) client_responses: ClientResponses,
     pub admission: Admission,
-    pub health: MemberHealth,
+    pub(super) health: MemberHealth,
     pub changes: ChangeCoordinator,
     pub(super) proposals: Proposals,
     pub lease_clock: LeaseTicker,
@@ -144,6 +144,17 @@ impl Replica {
         node.values.on_replica_ended();
         node.disk.set_backlog(&node.cx, false, false);
         Ok(())
+    }
+
+    /// See [`ReportedMembers::delays_close`].
+    pub fn delays_close(&self, node: &NodeState) -> bool {
+        let (cx, members) = (&node.cx, node.machine.members());
+        // A transport drops its queues when it closes, and the others may wait for the last commit.
+        let owes_commit = cx.is_leader()
+            && members.get(cx.identity.node).is_some_and(|own| own.candidacy.is_closing)
+            && !self.health.has_reported(cx, members);
+        self.admission.is_admitted()
+            && (owes_commit || ReportedMembers::new(node, Some(self)).delays_close())
     }
 
     // ---- inputs
@@ -299,7 +310,12 @@ impl Replica {
         for (to, sent) in self.snapshots.results.drain(..) {
             self.consensus.report_snapshot(to, sent);
         }
-        self.admission.announce(&mut node.cx, &mut node.writes);
+        let own = node.machine.members().get(node.cx.identity.node);
+        let is_close_unannounced =
+            node.cx.is_closing && own.is_some_and(|own| !own.candidacy.is_closing);
+        if !node.cx.is_announced || (is_close_unannounced && self.delays_close(node)) {
+            self.admission.announce(&mut node.cx, &mut node.writes);
+        }
         self.admission.admit_if_confirmed(&node.cx, &mut self.consensus);
         ChangeHandler::new(node, self).advance();
         WriteHandler::new(node, self).start_lease_clock();
@@ -418,7 +434,7 @@ impl Replica {
     ) {
         match owner {
             WriteOwner::Announcement => self.admission.on_announced(&mut node.cx, &response),
-            WriteOwner::MemberChange => self.changes.is_requesting = false,
+            WriteOwner::MemberChange => self.changes.on_response(&node.cx, &response),
             owner => node.complete_write(owner, response, deadline),
         }
     }
@@ -433,7 +449,7 @@ impl Replica {
             });
         }
         self.snapshots.outgoing.retain(|id, _| node.cx.peers.is_member(*id));
-        self.health.compare_min_voters(&node.cx, node.machine.members());
+        self.health.compare_target_voters(&node.cx, node.machine.members());
     }
 
     fn on_role_changed(&mut self, node: &mut NodeState, role: RoleInfo) {

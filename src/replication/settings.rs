@@ -44,7 +44,9 @@ pub struct ReplicaSettings {
     pub address: Option<String>,
     pub seeds: Vec<String>,
     pub token: String,
-    /// The minimum number of voters of a cluster that this node founds.
+    pub zone: Option<String>,
+    pub may_vote: bool,
+    /// The number of voters of a cluster that this node founds.
     pub voters: usize,
     pub found_if_all_empty: bool,
     pub autopilot: bool,
@@ -103,6 +105,8 @@ pub fn test_settings() -> ReplicaSettings {
         address: None,
         seeds: Vec::new(),
         token: String::new(),
+        zone: None,
+        may_vote: true,
         voters: 1,
         found_if_all_empty: false,
         autopilot: false,

@@ -19,7 +19,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::attributes::{AttributeChanges, check_attribute_changes};
 use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
-use super::member::{MemberChange, MemberRejection};
+use super::member::{Announcement, MemberChange, MemberRejection};
 use super::queue::{EnqueueCommand, TakeCommand, UnclaimCommand};
 use super::restriction::Restriction;
 use super::txn::{
@@ -30,7 +30,6 @@ use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_e
 use crate::error::{Error, Result};
 use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
-use crate::membership::fits;
 use crate::mvcc::{KeyRange, Order, Query, RevisionBounds, SortBy};
 
 /// The length of the header in front of the encoded command.
@@ -52,15 +51,7 @@ pub enum Command {
     Compact {
         revision: Revision,
     },
-    /// Records that the origin has opened its data directory.
-    Announce {
-        /// The address from its configuration, if that sets one.
-        address: Option<String>,
-        /// The version of the library.
-        version: String,
-        /// The formats to which the member agrees.
-        formats: FormatRange,
-    },
+    Announce(Box<Announcement>),
     /// Raises the format of the cluster by one, if all members still agree to that.
     RaiseFormat {
         format: Format,
@@ -132,7 +123,7 @@ impl_encode!(enum Command {
     5: Take(take),
     6: Unclaim(unclaim),
     7: Compact { revision },
-    8: Announce { address, version, formats },
+    8: Announce(announcement),
     9: Grant { lease, ttl, scope },
     10: Revoke { lease, granted_at, scope },
     11: Renew { leases, scope },
@@ -232,9 +223,7 @@ impl Command {
             Self::Enqueue(EnqueueCommand { queue, .. })
             | Self::Take(TakeCommand { queue, .. })
             | Self::Unclaim(UnclaimCommand { queue, .. }) => !queue.is_empty(),
-            Self::Announce { address, version, .. } => {
-                fits(version, address.as_deref().unwrap_or(""))
-            }
+            Self::Announce(announcement) => announcement.is_valid(),
             Self::ChangeMembers(change) => change.is_valid(),
             Self::SetAttributes(changes) => return check_attribute_changes(changes),
             Self::Grant { ttl, .. } => (1..=MAX_TTL_MS).contains(ttl),
@@ -265,7 +254,7 @@ impl Command {
             | Self::Compact { .. }
             | Self::Revoke { .. }
             | Self::SetAttributes(_) => true,
-            Self::Announce { .. }
+            Self::Announce(_)
             | Self::RaiseFormat { .. }
             | Self::ChangeMembers(_)
             | Self::FinishChange { .. }
@@ -291,7 +280,7 @@ impl Command {
         self.is_from_leader()
             || matches!(
                 self,
-                Self::Announce { .. }
+                Self::Announce(_)
                     | Self::RaiseFormat { .. }
                     | Self::ChangeMembers(_)
                     | Self::OpenOrigin { .. }
@@ -324,7 +313,7 @@ impl Command {
             Self::Take(_)
             | Self::Delete(_)
             | Self::Compact { .. }
-            | Self::Announce { .. }
+            | Self::Announce(_)
             | Self::RaiseFormat { .. }
             | Self::ChangeMembers(_)
             | Self::FinishChange { .. }

@@ -131,9 +131,8 @@ impl StateMachine {
             }
             Command::Compact { revision } => self.compact(revision),
             Command::RaiseFormat { format } => self.raise_format(format),
-            Command::Announce { address, version, formats } => {
-                let Origin { node, boot, .. } = *origin;
-                self.state.members.announce(node, boot, address, version, formats, entry.index);
+            Command::Announce(announcement) => {
+                self.state.members.announce(origin, *announcement, entry.index);
                 Ok(CommandResponse::Announced)
             }
             Command::ChangeMembers(change) => Ok(self.request_change(origin, *change, entry.index)),

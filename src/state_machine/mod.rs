@@ -106,7 +106,10 @@ pub use cost::{STEP_COST, write_cost};
 pub use dedup::MAX_WINDOW;
 pub use holder_keys::is_entry_name;
 pub use lease_keys::LeaseKeys;
-pub use member::{InviteCommand, Member, MemberChange, MemberRejection, Membership, PendingChange};
+pub use member::{
+    Announcement, Candidacy, InviteCommand, Member, MemberChange, MemberRejection, Membership,
+    PendingChange, check_joining,
+};
 pub use needed_values::StubSearch;
 pub use restriction::{ClientStamp, Restriction};
 pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
@@ -140,7 +143,7 @@ pub struct Genesis {
     pub members: Vec<Member>,
     /// Index 1, term 1, and a configuration that contains exactly `members`.
     pub metadata: SnapshotMetadata,
-    pub min_voters: usize,
+    pub target_voters: usize,
     /// The first [secret](crate::membership::ClusterView::secrets).
     pub secret: u64,
 }

@@ -38,7 +38,7 @@ pub(super) fn genesis() -> Genesis {
         cluster: ClusterId::new(77),
         members: ids.map(member).to_vec(),
         metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },
-        min_voters: 3,
+        target_voters: 3,
         secret: 1,
     }
 }
@@ -401,10 +401,13 @@ fn full_state() -> StateMachine {
     };
     let (lease, granted_at, scope) = (LeaseId::new(6), Index::default(), Bytes::new());
     let compact = |revision| Command::Compact { revision: Revision::new(revision) };
-    let announce = |address: &str| Command::Announce {
-        formats: FormatRange::default(),
-        address: Some(address.into()),
-        version: "1".into(),
+    let announce = |address: &str| {
+        Command::Announce(Box::new(Announcement {
+            formats: FormatRange::default(),
+            address: Some(address.into()),
+            version: "1".into(),
+            ..Announcement::default()
+        }))
     };
     let remove =
         |id| Command::ChangeMembers(Box::new(MemberChange::Remove { id: NodeId::new(id) }));

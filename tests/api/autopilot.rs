@@ -105,11 +105,11 @@ fn the_cluster_keeps_its_number_of_voters_until_a_call_changes_it() {
         assert!(error.is_invalid(), "{error:?}");
         assert_says(&error, "it must be 1 to 32");
     }
-    assert_eq!(members.list().wait().unwrap().min_voters, 3);
+    assert_eq!(members.list().wait().unwrap().target_voters, 3);
     assert_eq!(warnings(&cluster, leader, "ignored the setting voters"), 0);
 
     succeed(|| members.set_voters(2));
-    assert_eq!(cluster.at(other).members().list().wait().unwrap().min_voters, 2);
+    assert_eq!(cluster.at(other).members().list().wait().unwrap().target_voters, 2);
     wait_for_warning(&cluster, leader, "voters=2;setting=3");
     cluster.crash(member).wait().unwrap();
     assert_eq!(cluster.settle(2).named(&name(member)), None);

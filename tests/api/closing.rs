@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_executor::block_on;
 use quorate::{LocalCluster, Node, Outage, WriteOutcome};
 
-use super::cluster::{ClusterChecks, TIMEOUT, hasty, open_with, value};
+use super::cluster::{ClusterChecks, TIMEOUT, hasty, open, open_with, value};
 use super::replicas::{address, found_with};
 
 /// Polls a call once, so that its node receives it.
@@ -74,4 +74,18 @@ fn a_node_without_a_leader_does_not_wait_for_its_sessions_and_writes() {
     let put = begin(store.put("k", "v").timeout(TIMEOUT * 1000));
     cluster.at(0).close(TIMEOUT * 1000).wait().unwrap();
     assert!(block_on(put).unwrap_err().is_closed());
+}
+
+/// MEM-45.
+#[test]
+fn all_voters_close_together_and_the_standbys_continue() {
+    let cluster = open(3);
+    let standby = [(); 3].map(|()| cluster.add().wait().unwrap())[0];
+    let session = cluster.store_at(standby).session(TIMEOUT).wait().unwrap();
+    std::thread::scope(|scope| {
+        for node in (0..3).map(|member| cluster.at(member)) {
+            scope.spawn(move || node.close(TIMEOUT).wait().unwrap());
+        }
+    });
+    cluster.store_at(standby).put("k", "v").lease(session.lease()).wait().unwrap();
 }

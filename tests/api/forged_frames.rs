@@ -9,10 +9,10 @@ use bytes::Bytes;
 use futures_executor::block_on;
 use quorate::client::{ClientServer, Link, LocalConnector, connect};
 use quorate::internals::{
-    COMMAND_HEADER_BYTES, ClientFrame, ClientStamp, Command, CommandResponse, EventFilter,
-    Freshness, KeyIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES, MemberChange, MemberFrame,
-    MemberMessage, OpCommand, PutCommand, Query, Rejection, RelayedWrite, Response, Restriction,
-    TxnCommand, whole_frame,
+    Announcement, COMMAND_HEADER_BYTES, ClientFrame, ClientStamp, Command, CommandResponse,
+    EventFilter, Freshness, KeyIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES, MemberChange,
+    MemberFrame, MemberMessage, OpCommand, PutCommand, Query, Rejection, RelayedWrite, Response,
+    Restriction, TxnCommand, whole_frame,
 };
 use quorate::{Access, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
@@ -119,11 +119,12 @@ fn a_client_cannot_act_as_a_member() {
     let origin = forger.open_origin();
     let before = cluster.at(0).status().raft.last_index;
     for command in [
-        Command::Announce {
+        Command::Announce(Box::new(Announcement {
             formats: FormatRange::SUPPORTED,
             address: Some("elsewhere".to_owned()),
             version: "1".to_owned(),
-        },
+            ..Announcement::default()
+        })),
         Command::ChangeMembers(Box::new(MemberChange::Remove { id: cluster.id(0) })),
         Command::ChangeMembers(Box::new(MemberChange::SetVoters { count: 3 })),
         Command::FinishChange { requested_at: before, refusal: None, secret: 1 },

@@ -115,7 +115,7 @@ fn a_cluster_opens_with_a_majority() {
     let put = begin(cluster.store_at(0).put("k", "v"));
     cluster.start(1).wait().unwrap();
     block_on(put).unwrap();
-    assert_eq!(cluster.settle(2).min_voters, 3);
+    assert_eq!(cluster.settle(2).target_voters, 3);
 
     cluster.start(2).wait().unwrap();
     cluster.settle(3);
@@ -163,6 +163,7 @@ fn replicas_found_by_themselves_only_if_all_are_empty() {
     (0..2).for_each(|member| assert_unavailable(&cluster, member, reason));
     start(2);
     let id = cluster.store_at(2).put("k", "v").wait().unwrap().header.cluster;
+    cluster.at(0).members().set_voters(3).wait().unwrap();
     cluster.settle(3);
 
     (0..2).for_each(|member| cluster.wipe(member).wait().unwrap());

@@ -10,7 +10,9 @@ use quorate::members::MemberState;
 use quorate::{Config, Error, LocalCluster, Node, Outage};
 
 use super::autopilot::remove_soon;
-use super::cluster::{ClusterChecks, TIMEOUT, assert_says, hasty, value, wait_for_list};
+use super::cluster::{
+    ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, assert_says, hasty, value, wait_for_list,
+};
 use super::directories::contents;
 use super::replicas::{
     add_voter, bare_config, found_with, summary, unfounded, wait_for_obstacle, warnings,
@@ -157,8 +159,13 @@ fn handles_stay_valid_across_a_healing() {
     changes.next().wait().unwrap();
 
     cluster.network().set_outage("m2:1", Outage::Total);
+    cluster.wait_until("member 2 is silent", || {
+        cluster.list().get(old).unwrap().last_heard > Some(ELECTION_TIMEOUT * 3)
+    });
+    cluster.at(0).members().set_voters(2).wait().unwrap();
     wait_for_list(&cluster.at(0), |list| list.get(old).is_none());
     written.push(cluster.store_at(0).put("k", "meanwhile").wait().unwrap().header.revision);
+    cluster.at(0).members().set_voters(3).wait().unwrap();
     cluster.network().end_outage("m2:1");
     cluster.wait_until("member 2 has healed", || cluster.at(2).status().healings == 1);
 

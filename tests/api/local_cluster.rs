@@ -66,6 +66,7 @@ async fn a_grown_cluster_outlives_the_disk_of_its_founder() -> anyhow::Result<()
     let cluster = open_synced(1);
     let client = cluster.client("worker", Access::all()).timeout(TIMEOUT).await?;
     let written = client.put("k", "v").await?.header;
+    cluster.node(0)?.members().set_voters(3).await?;
     assert_eq!([cluster.add().await?, cluster.add().await?], [1, 2]);
     cluster.wipe(0).await?;
     assert_eq!((cluster.running(), contents(&cluster.dir(0)).len()), (vec![1, 2], 0));

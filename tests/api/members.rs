@@ -30,6 +30,7 @@ fn twice<T>(members: &Members, change: impl Fn() -> Call<T>) -> MemberList {
 #[test]
 fn the_leader_and_a_follower_accept_every_call_twice() {
     let cluster = found(3);
+    succeed(|| cluster.at(0).members().set_voters(4));
     let revision = cluster.store_at(0).put("k", "v").wait().unwrap().header.revision;
     let [leader, follower, _] = cluster.roles();
     let mut used = Vec::new();
@@ -150,7 +151,7 @@ fn concurrent_changes_are_made_one_after_the_other() {
 /// `MEM-1`, `MEM-5`, `BST-10`
 #[test]
 fn the_list_describes_each_member() {
-    let cluster = found_with(1, |it| it.promotion_delay(TIMEOUT * 10));
+    let cluster = found_with(1, |it| it.autopilot(false).promotion_delay(TIMEOUT * 10));
     let members = cluster.at(0).members();
     let id = succeed(|| members.invite("m1", "m1:1"));
     let describe = |members: &Members| members.list_local().wait().unwrap().named("m1").cloned();
@@ -249,6 +250,7 @@ fn members_are_added_and_removed_while_one_is_down() {
     let [leader, _, down] = cluster.roles();
     let (members, old) = (cluster.at(leader).members(), cluster.id(down));
     cluster.crash(down).wait().unwrap();
+    succeed(|| members.set_voters(4));
     succeed(|| members.invite("m3", "m3:1"));
     cluster.start(3).wait().unwrap();
     cluster.settle(4);
@@ -358,6 +360,7 @@ fn compare_and_set_address_moves_one_of_two_voters_only_from_the_expected_addres
 fn a_joined_member_needs_only_its_name_and_directory() {
     let cluster = found(1);
     cluster.store_at(0).put("k", "v").wait().unwrap();
+    succeed(|| cluster.at(0).members().set_voters(2));
     let id = succeed(|| cluster.at(0).members().invite("m1", "m1:1"));
     // The first start ends before the member has received anything.
     cluster.network().set_outage("m1:1", Outage::Envelopes);
@@ -387,7 +390,7 @@ fn the_settings_of_members_are_read_from_a_file() {
             "name": name(member), "data_dir": cluster.dir(member), "address": address(member),
             "seeds": ["m0:1"], "voters": 1, "found_if_all_empty": member == 0,
             "heartbeat_interval": "30ms", "election_timeout": "300ms", "request_timeout": "30s",
-            "autopilot": true, "remove_after": "3m",
+            "autopilot": true, "remove_after": "3m", "zone": "x", "may_vote": member == 0,
             "promotion_delay": "1h", "invitation_ttl": "2m",
         })
     };
@@ -396,7 +399,10 @@ fn the_settings_of_members_are_read_from_a_file() {
     assert!(format!("{a:?}").contains(expected), "{a:?}");
     cluster.start_with(0, a.promotion_delay(SOON)).wait().unwrap();
     cluster.start_with(1, b).wait().unwrap();
-    cluster.settle(2);
+    wait_for_list(&cluster.at(1), |list| {
+        list.named("m1")
+            .is_some_and(|it| it.role == MemberRole::Standby && it.zone.as_deref() == Some("x"))
+    });
 
     cluster.crash(1).wait().unwrap();
     let moved = serde_json::json!({ "name": "m1", "data_dir": dir, "address": "m1:2" });

@@ -159,6 +159,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
             running.map(|_: u64| store.put("k", "v").wait().unwrap()).fold(0, |count, _| count + 1)
         });
         let stop = StopOnDrop(&is_done);
+        members.set_voters(5).wait().unwrap();
         for member in [1, 2, 3, 4] {
             join(&cluster, member, &address(member));
         }
@@ -175,7 +176,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
         drop(stop);
         writer.join().unwrap()
     });
-    assert_eq!(cluster.settle(1).min_voters, 3);
+    assert_eq!(cluster.settle(1).target_voters, 3);
     assert_eq!(store.get("k").wait().unwrap().kv.unwrap().version(), writes);
 }
 

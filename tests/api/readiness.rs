@@ -25,9 +25,10 @@ fn a_rolling_update_without_volumes_keeps_the_quorum() {
 /// `MEM-36`
 #[test]
 fn a_new_member_is_ready_when_it_votes_or_is_meant_to_stay_a_learner() {
-    let cluster = found_with(1, |it| it.promotion_delay(TIMEOUT * 10));
+    let cluster = found_with(1, |it| it.autopilot(false).promotion_delay(TIMEOUT * 10));
     let members = cluster.at(0).members();
     for member in [1, 2] {
+        succeed(|| members.invite(format!("m{member}"), format!("m{member}:1")));
         cluster.start(member).wait().unwrap();
         let node = cluster.at(member);
         node.store().get("k").wait().unwrap();
@@ -35,7 +36,7 @@ fn a_new_member_is_ready_when_it_votes_or_is_meant_to_stay_a_learner() {
         // On a busy machine, the call can time out at an earlier step.
         cluster.wait_until("the error names the promotion", || {
             let error = block_on(node.wait_ready(SOON)).unwrap_err();
-            error.to_string().contains("before this member counted for the quorum")
+            error.to_string().contains("before this member was ready")
         });
 
         std::thread::scope(|scope| {
@@ -47,5 +48,6 @@ fn a_new_member_is_ready_when_it_votes_or_is_meant_to_stay_a_learner() {
         assert!(node.status().is_ready);
     }
     cluster.at(1).close(TIMEOUT).wait().unwrap();
-    assert!(!cluster.at(1).status().is_ready);
+    let status = cluster.at(1).status();
+    assert!(!status.is_ready && status.obstacle.is_some());
 }

@@ -6,7 +6,7 @@ use quorate::members::{MemberInfo, MemberList};
 use quorate::{Config, Error, LocalCluster, Node, NodeId};
 use tracing::Level;
 
-use super::cluster::{ClusterChecks, TIMEOUT, prepare, quick, start_all};
+use super::cluster::{ClusterChecks, TIMEOUT, prepare, quick, start_all, succeed};
 use super::log_events;
 
 pub(crate) fn name(member: usize) -> String {
@@ -51,6 +51,8 @@ pub(crate) fn bare_config(cluster: &LocalCluster, member: usize) -> Config {
 
 /// Starts another replica, waits until it votes, and returns its id.
 pub(crate) fn add_voter(cluster: &LocalCluster) -> NodeId {
+    let (members, voters) = (cluster.at(cluster.leader()).members(), cluster.running().len() + 1);
+    succeed(|| members.set_voters(voters));
     let member = cluster.add().wait().unwrap();
     cluster.settle(cluster.running().len());
     cluster.id(member)

@@ -20,8 +20,6 @@ fn one_seed_that_leads_to_any_member_is_enough() {
     for (member, seed) in [(3, &*address(follower)), (4, "store")] {
         cluster.start_with(member, cluster.config(member).seeds(["gone:1", seed])).wait().unwrap();
     }
-    // Replicas beyond the minimum vote too.
-    assert_eq!(cluster.settle(5).min_voters, 3);
     for member in [3, 4] {
         assert_eq!(value(&cluster.store_at(member), "k").unwrap(), b"v");
         assert_eq!(cluster.at(member).status().healings, 0);

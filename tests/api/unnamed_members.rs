@@ -12,6 +12,7 @@ use super::replicas::{found, wait_for_obstacle};
 fn a_member_gets_its_name_when_it_starts() {
     let cluster = found(1);
     let members = cluster.at(0).members();
+    succeed(|| members.set_voters(2));
     let [first, second] = ["x:1", "y:1"].map(|address| succeed(|| members.invite("", address)));
     assert_eq!(cluster.list().get(first).unwrap().name, "");
 
@@ -25,6 +26,7 @@ fn a_member_gets_its_name_when_it_starts() {
     cluster.start_with(2, config).wait().unwrap();
     wait_for_obstacle(&cluster, 2, "has the name \"m1\" already");
     assert_no_data(&cluster.dir(2));
+    succeed(|| members.set_voters(3));
     cluster.crash(2).wait().unwrap();
     cluster.start_with(2, cluster.config(2).address("y:1")).wait().unwrap();
     assert_eq!(cluster.settle(3).named("m2").unwrap().id, second);

@@ -147,12 +147,13 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     (
         &["Instant::now", "SystemTime"],
         // The simulator does not use the real time: it only converts simulated times.
-        // The transport times round trips and its log with tokio's clock, which tests can pause.
+        // The transport times connections and its log with tokio's clock, which tests can pause.
         &[
             "src/node/clock.rs",
             "crates/quorate-sim/src/local_clock.rs",
             "crates/quorate-tcp/src/frames.rs",
             "crates/quorate-tcp/src/logging.rs",
+            "crates/quorate-tcp/src/outgoing.rs",
         ],
         "pass the time as a parameter; the node reads the clock once for each batch",
     ),

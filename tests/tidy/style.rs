@@ -41,6 +41,8 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("crates/quorate-sim/src/scenarios/failover.rs", "clients sleep in simulated time"),
     ("crates/quorate-sim/src/selftest/operator.rs", "the operator sleeps in simulated time"),
     ("crates/quorate-sim/src/selftest/operator/autopilot.rs", "it sleeps in simulated time"),
+    ("crates/quorate-sim/src/scenarios/members/standbys.rs", "it sleeps in simulated time"),
+    ("crates/quorate-sim/src/selftest/operator/deployments.rs", "it sleeps in simulated time"),
     ("crates/quorate-sim/src/selftest/run/founding.rs", "it sleeps in simulated time"),
     ("crates/quorate-sim/src/selftest/run/upgrades.rs", "it sleeps in simulated time"),
     ("crates/quorate-sim/src/selftest/workload.rs", "clients sleep in simulated time"),

@@ -2,9 +2,7 @@
 
 use crate::client::SimClient;
 use crate::node::SimNode;
-use quorate::internals::{
-    ConfState, Driver, Instant, LogWrite, Mailbox, Member, MemberPlan, NodeCore,
-};
+use quorate::internals::{ConfState, Driver, Instant, LogWrite, Mailbox, MemberPlan, NodeCore};
 use quorate::members::MemberState;
 use quorate::{Error, FormatRange, NodeId};
 
@@ -128,10 +126,11 @@ pub(super) fn is_open(core: &NodeCore) -> bool {
     core.machine().members().is_open()
 }
 
-/// Returns whether a node is a permanent learner, or a voter with no replacement in progress.
+/// Returns whether a node is a standby, a permanent learner, or a voter that replaces no other.
 pub(super) fn has_final_role(core: &NodeCore) -> bool {
     let own = core.machine().members().get(core.address().node);
-    own.is_some_and(Member::has_final_role) && core.inspector().is_member()
+    own.is_some_and(|own| core.machine().members().has_final_role(own))
+        && core.inspector().is_member()
 }
 
 /// Returns whether the members that `counts` selects are a quorum. A joint configuration requires a

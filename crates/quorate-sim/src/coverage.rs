@@ -159,6 +159,9 @@ coverage! {
         AddressesSwapped = "two members swap their addresses";
         NameDuplicated = "two replicas have the same name";
         RollingUpdate = "a rolling update empties a disk when all members are ready";
+        VotesHandedOver = "several voters close together, and standbys take their votes";
+        AllClosed = "all replicas close, and start again";
+        StandbysLost = "replicas that never vote crash together";
         ValuesRead = "values are read from the disk";
         ValuesUnread = "a read of values fails";
         SnapshotFailed = "a snapshot cannot be written";

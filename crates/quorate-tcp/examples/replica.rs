@@ -1,7 +1,7 @@
 //! A replica of a service whose cluster looks after itself. The example `fleet` runs several.
 //!
 //! ```sh
-//! replica NAME ADDRESS SEED,SEED.. [SETTING=NUMBER]..
+//! replica NAME ADDRESS SEED,SEED.. [SETTING=VALUE]..
 //! ```
 //!
 //! [`open`] and [`operate`] are **all of its code for membership: 13 lines**. The rest is the work
@@ -53,7 +53,7 @@ pub(crate) async fn main() -> Fallible<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let args: Vec<String> = env::args().skip(1).collect();
     let [name, address, seeds, ..] = &args[..] else {
-        return Err("usage: replica NAME ADDRESS SEED,SEED.. [SETTING=NUMBER]..".into());
+        return Err("usage: replica NAME ADDRESS SEED,SEED.. [SETTING=VALUE]..".into());
     };
     let dir = env::var("TLS_DIR").map_err(|error| format!("TLS_DIR: {error}"))?;
     let [certificate, key] = ["pem", "key"].map(|end| format!("{dir}/{name}.{end}"));
@@ -70,17 +70,18 @@ pub(crate) async fn main() -> Fallible<()> {
 /// Applies the settings on the command line. Times are in milliseconds.
 fn with_settings(config: Config) -> Fallible<Config> {
     env::args().skip(4).try_fold(config, |config, arg| {
-        let (setting, number) = arg.split_once('=').ok_or("a setting has the form NAME=NUMBER")?;
-        let number = number.parse()?;
-        let time = Duration::from_millis(number);
+        let (setting, value) = arg.split_once('=').ok_or("a setting has the form NAME=VALUE")?;
+        let time = value.parse().map(Duration::from_millis);
         Ok(match setting {
-            "heartbeat_interval" => config.heartbeat_interval(time),
-            "election_timeout" => config.election_timeout(time),
-            "request_timeout" => config.request_timeout(time),
-            "promotion_delay" => config.promotion_delay(time),
-            "remove_after" => config.remove_after(time),
-            "snapshot_count" => config.snapshot_count(number),
-            "segment_bytes" => config.segment_bytes(number),
+            "heartbeat_interval" => config.heartbeat_interval(time?),
+            "election_timeout" => config.election_timeout(time?),
+            "request_timeout" => config.request_timeout(time?),
+            "promotion_delay" => config.promotion_delay(time?),
+            "remove_after" => config.remove_after(time?),
+            "snapshot_count" => config.snapshot_count(value.parse()?),
+            "segment_bytes" => config.segment_bytes(value.parse()?),
+            "zone" => config.zone(value),
+            "may_vote" => config.may_vote(value.parse()?),
             _ => return Err(format!("unknown setting: {setting}").into()),
         })
     })
@@ -143,6 +144,19 @@ async fn execute(node: &Node, words: &[&str]) -> Fallible<String> {
             format!("{} keys{lines}", found.count)
         }
         ["status"] => format!("{:?}", node.status()),
+        ["obstacle"] => node.status().obstacle.unwrap_or_default(),
+        ["voters", count] => {
+            node.members().set_voters(count.parse()?).await.map(|()| "done")?.into()
+        }
+        ["candidates"] => {
+            let all = store.election("jobs").contenders().await?;
+            let all = [all.holders, all.waiters].concat();
+            let lines: String = all
+                .iter()
+                .map(|it| format!("\n  {} {}", it.value.escape_ascii(), it.lease))
+                .collect();
+            format!("{} candidates{lines}", all.len())
+        }
         ["term"] => node.status().raft.term.to_string(),
         ["hash"] => format!("{:?}", node.hash().await?),
         ["members"] => {

@@ -59,10 +59,10 @@
 //!   send(b, Bulk, ..) ───► queue ─► task ═══ TLS over TCP ═══► task ─► inbox.deliver(a, ..)
 //! ```
 //!
-//! After a loss, a member connects again, with pauses of up to half a second. A connection from
-//! the other member ends a pause. Both sides notice within five seconds that the other machine has
-//! vanished. A connection that has reached the wrong node ends within half a second, and a node
-//! that has halted closes its port.
+//! After a loss, a member connects again, with pauses of up to half a second, or 8 seconds after
+//! rejections. A connection from the other member ends a pause. Both sides notice within five
+//! seconds that the other machine has vanished. A connection that has reached the wrong node ends
+//! within half a second, and a node that has halted closes its port.
 //!
 //! Nodes also search: they send messages to seeds and to silent members, and the receivers answer.
 //! Each of these messages has a short connection of its own, to the same port. The sender accepts

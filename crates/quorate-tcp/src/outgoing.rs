@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate::{Lane, Peer};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::address::AddressPart;
 use crate::codec::Hello;
@@ -21,6 +21,26 @@ use crate::tls::wait_for_distrust;
 /// The pause before connecting again. It doubles with each attempt, up to `MAX_PAUSE`.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// The limit of the pause after a rejection, which costs both sides a handshake. The address of a
+/// replica that has gone often belongs to a new one.
+const MAX_REJECTED_PAUSE: Duration = Duration::from_secs(8);
+
+/// The pauses between the attempts to connect.
+#[derive(Default)]
+struct Backoff {
+    last: Duration,
+    /// Whether the current attempt was rejected.
+    is_rejected: bool,
+}
+
+impl Backoff {
+    fn next_pause(&mut self) -> Duration {
+        let is_rejected = std::mem::take(&mut self.is_rejected);
+        let (factor, max) = if is_rejected { (4, MAX_REJECTED_PAUSE) } else { (2, MAX_PAUSE) };
+        self.last = (self.last * factor).clamp(MIN_PAUSE, max);
+        self.last
+    }
+}
 
 /// Sends the envelopes of one lane to one member.
 pub(crate) struct Outgoing {
@@ -34,24 +54,27 @@ pub(crate) struct Outgoing {
 impl Outgoing {
     /// Connects and sends, and reconnects after each loss, until the queue is closed.
     pub(crate) async fn run(mut self) {
-        let mut pause = MIN_PAUSE;
+        let mut backoff = Backoff::default();
         let mut is_lost = false;
         let mut has_connected = self.known.has_connected.subscribe();
         loop {
             has_connected.mark_unchanged();
-            if let Some(connection) = self.connect(&mut pause).await {
+            if let Some(connection) = self.connect(&mut backoff).await {
                 is_lost = false;
                 self.log_connection();
                 let counted = self.queue.counters.count_connection();
+                let began = Instant::now();
                 let lost = self.send(connection).await;
                 drop(counted);
                 has_connected.mark_unchanged();
                 match lost {
                     Ok(()) => return,
                     Err(error) if is_rejection(&error) => self.log_failure(&error),
+                    // Two copies of a member end each other's connections.
+                    Err(_) if began.elapsed() < MAX_PAUSE * 2 => {}
                     // The other member has restarted, or the network has failed. The next
                     // attempt shows whether this is worth an event.
-                    Err(_) => pause = MIN_PAUSE,
+                    Err(_) => backoff = Backoff::default(),
                 }
             }
             // The log entries are in the bulk lane, so only its loss matters to the node.
@@ -64,32 +87,34 @@ impl Outgoing {
                 // The member has started. The reply to its first envelope must not be discarded.
                 _ = has_connected.changed() => {}
                 // Envelopes from before the next attempt would be outdated.
-                is_open = self.queue.discard_for(pause) => {
+                is_open = self.queue.discard_for(backoff.next_pause()) => {
                     if !is_open {
                         return;
                     }
                 }
             }
-            pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 
     /// Finds the addresses of the member anew, because it may have moved, and tries all of them.
-    async fn connect(&mut self, pause: &mut Duration) -> Option<DialedConnection> {
+    async fn connect(&mut self, backoff: &mut Backoff) -> Option<DialedConnection> {
         let known = Arc::clone(&self.known);
         for (part, host) in known.parts() {
             for target in known.targets(part, host).await {
                 let mut other_receiver = None;
                 match self.greet(part, &target, &mut other_receiver).await {
                     Ok(connection) => return Some(connection),
-                    Err(error) => self.log_failure(&error),
+                    Err(error) => {
+                        backoff.is_rejected = is_rejection(&error);
+                        self.log_failure(&error);
+                    }
                 }
                 // The node there may have replaced the member, and then must receive the hellos of
                 // this one. So the lane spends its pause on this connection.
                 if let Some(connection) = other_receiver
                     && timeout(MAX_PAUSE, self.send(connection)).await.is_err()
                 {
-                    *pause = MIN_PAUSE;
+                    *backoff = Backoff::default();
                 }
             }
         }
@@ -177,7 +202,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, split};
     use tokio::net::TcpListener;
     use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-    use tokio::time::{self, Instant};
+    use tokio::time;
 
     use super::*;
     use crate::frames::{Connection, FrameReader, PendingPings};
@@ -233,6 +258,16 @@ mod tests {
             assert_eq!((next - last).as_millis(), pause);
             last = next;
         }
+    }
+
+    #[test]
+    fn the_pauses_are_longer_while_the_attempts_are_rejected() {
+        let mut backoff = Backoff::default();
+        for pause in [10, 40, 160, 640, 2_560, 8_000, 8_000] {
+            backoff.is_rejected = true;
+            assert_eq!(backoff.next_pause().as_millis(), pause);
+        }
+        assert_eq!(backoff.next_pause(), MAX_PAUSE);
     }
 
     #[tokio::test(start_paused = true)]

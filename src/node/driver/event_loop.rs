@@ -373,13 +373,14 @@ impl Driver {
         }
     }
 
-    /// Lets a closing node continue once no request is pending, or none can complete.
+    /// Lets a closing node continue once it has no request and no vote to hand over, or no leader.
     fn finish_drain(&mut self) {
         let is_idle = self.free_slots.len() == self.pending_requests.len()
             && self.write_queue.len() == 0
             && self.pending_compactions.is_empty()
             && self.lookups.is_empty();
-        while let Some(closer) = self.closers.pop_if(|_| is_idle || self.core.is_leaderless()) {
+        let may_close = || (is_idle && !self.core.delays_close()) || self.core.is_leaderless();
+        while let Some(closer) = self.closers.pop_if(|_| may_close()) {
             self.responses.push(closer, Response::Done);
         }
     }

@@ -64,7 +64,8 @@ pub fn open(
     let (dirs, settings) = (lock(config)?, replica_settings(config, machine_limits));
     let address = config.address.as_ref().unwrap_or(&config.name);
     let has_seeds = config.seeds.iter().any(|seed| seed != address);
-    let founds_alone = config.found_if_all_empty && !has_seeds && settings.voters == 1;
+    let founds_alone =
+        config.found_if_all_empty && !has_seeds && settings.voters == 1 && config.may_vote;
     if founds_alone && dirs.identity()?.is_none() {
         // The core numbers its own directories from 0, so this number never repeats.
         found(&dirs, config, &MemberPlan::founder(&settings, address, seed, u64::MAX))?;
@@ -249,6 +250,8 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> ReplicaSe
         address: config.address.clone(),
         seeds: config.seeds.clone(),
         token: config.cluster_token.clone(),
+        zone: config.zone.clone(),
+        may_vote: config.may_vote,
         voters: config.effective_voters(),
         found_if_all_empty: config.found_if_all_empty,
         autopilot: config.autopilot,

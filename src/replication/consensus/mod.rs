@@ -264,8 +264,13 @@ impl Consensus {
             election_timeout(self.id, voters.iter(), term, campaigns, self.election_ticks);
         let raft = &mut self.raw_node.raft;
         raft.set_randomized_election_timeout(timeout);
-        if !leads && raft.promotable() && raft.election_elapsed + 1 >= timeout {
-            self.campaigns.increment();
+        if !leads && raft.election_elapsed + 1 >= timeout {
+            if raft.promotable() {
+                self.campaigns.increment();
+            } else if has_leader {
+                // The `raft` crate forgets a silent leader only in a campaign.
+                self.step_down();
+            }
         }
         self.raw_node.tick();
     }

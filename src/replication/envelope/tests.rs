@@ -66,10 +66,10 @@ fn bodies_with_parts() -> [EnvelopeBody; 4] {
     ]
 }
 
-/// Returns a report of five members, each with another reason why it is not promoted.
+/// Returns a report of seven members, each with another reason why it is not promoted.
 fn progress_report() -> ProgressReport {
-    let members = (1..=5_u8).flat_map(|number| [number, 20, 21, 1, 22, 1, 23, 1, number, 24, 1]);
-    decoded(std::iter::once(5).chain(members).collect())
+    let members = (1..=7_u8).flat_map(|number| [number, 20, 21, 1, 22, 1, 23, 1, number, 24, 1]);
+    decoded(std::iter::once(7).chain(members).chain([25]).collect())
 }
 
 /// Returns a hello with each verdict. Each flag is set in another one.
@@ -80,6 +80,7 @@ fn hellos() -> Vec<EnvelopeBody> {
         address: "a:1".into(),
         incarnation: Some(Incarnation::new(107)),
         is_voter: true,
+        has_predecessor: false,
     };
     let view = ClusterView { version: Index::new(2), secrets: vec![3], members: vec![member] };
     let verdicts = [
@@ -116,7 +117,15 @@ fn envelopes_of_all_kinds_match_their_fixture() {
     assert_fixture("envelopes", bodies.iter().map(sealed));
     // The report is decoded from bytes, so only its text shows which field has which value.
     let report = format!("{:?}", progress_report());
-    let reasons = ["NotStarted", "Manual", "Unreachable", "CatchingUp", "Stabilizing"];
+    let reasons = [
+        "NotStarted",
+        "Manual",
+        "Unreachable",
+        "CatchingUp",
+        "Stabilizing",
+        "NotNeeded",
+        "NeverVotes",
+    ];
     let fields = |it| format!("lag: Some(22), silence: Some(23), promotion_delay: Some({it})");
     assert!(reasons.map(|it| report.find(&fields(it)).unwrap()).is_sorted(), "{report}");
 }

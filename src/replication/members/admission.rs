@@ -18,7 +18,7 @@ use super::hello::Verdict;
 use crate::agent::{PendingWrites, WriteOwner};
 use crate::error::Error;
 use crate::ids::NodeId;
-use crate::state_machine::{Command, CommandResponse, Rejection};
+use crate::state_machine::{Announcement, Candidacy, Command, CommandResponse, Rejection};
 use crate::time::Instant;
 use crate::vec_map::VecSet;
 
@@ -116,14 +116,18 @@ impl Admission {
 
     /// Writes this boot into the log, once this node is admitted and has a leader.
     pub fn announce(&mut self, cx: &mut Context, writes: &mut PendingWrites) {
-        if cx.is_announced || self.is_announcing || !self.is_admitted() || cx.role.leader.is_none()
-        {
+        if self.is_announcing || !self.is_admitted() || cx.role.leader.is_none() {
             return;
         }
-        let version = env!("CARGO_PKG_VERSION").to_owned();
-        let (address, formats) = (cx.settings.address.clone(), cx.settings.agreed_formats);
-        let payload = Command::Announce { address, version, formats };
-        self.is_announcing = writes.push_internal(cx, WriteOwner::Announcement, payload.encode());
+        let (settings, is_closing) = (&cx.settings, cx.is_closing);
+        let (zone, never_votes) = (settings.zone.clone(), !settings.may_vote);
+        let command = Command::Announce(Box::new(Announcement {
+            address: settings.address.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            formats: settings.agreed_formats,
+            candidacy: Candidacy { zone, never_votes, is_closing },
+        }));
+        self.is_announcing = writes.push_internal(cx, WriteOwner::Announcement, command.encode());
     }
 
     pub fn on_announced(&mut self, cx: &mut Context, response: &Response) {

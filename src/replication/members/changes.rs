@@ -7,13 +7,18 @@
 //! A member counts as reachable if it has acknowledged the entry with the request. Older signs of
 //! life would not do: the member may have stopped just before the request.
 
+use std::time::Duration;
+
 use super::super::consensus::Consensus;
+use super::super::io::Response;
 use super::super::{Context, NodeState, Replica};
 use super::hello::greet;
 use super::plan::{Purpose, SecretSeed};
 use crate::agent::{PendingWrites, WriteOwner};
 use crate::ids::{Index, NodeId};
-use crate::state_machine::{Command, MemberChange, MemberRejection, PendingChange, StateMachine};
+use crate::state_machine::{
+    Command, CommandResponse, MemberChange, MemberRejection, PendingChange, StateMachine,
+};
 use crate::time::Instant;
 
 /// How many election timeouts the leader waits before it refuses a change.
@@ -25,7 +30,10 @@ pub struct ChangeCoordinator {
     /// The source of the secrets of removals.
     seed: SecretSeed,
     /// Whether a request of this node itself is pending.
-    pub is_requesting: bool,
+    is_requesting: bool,
+    /// The pause after the last request, and its end.
+    pause: Duration,
+    retry_at: Instant,
     attempt: Option<ChangeAttempt>,
 }
 
@@ -51,17 +59,34 @@ struct AddressTrial {
 
 impl ChangeCoordinator {
     pub fn new(seed: SecretSeed) -> Self {
-        Self { seed, is_requesting: false, attempt: None }
+        let (pause, retry_at) = Default::default();
+        Self { seed, is_requesting: false, pause, retry_at, attempt: None }
     }
 
     /// Requests a change or a raise for this leader, unless its last request is still pending.
     ///
     /// The leader therefore accepts no node during its raise.
     pub fn request(&mut self, cx: &mut Context, writes: &mut PendingWrites, command: &Command) {
-        if !self.is_requesting {
-            self.is_requesting =
-                writes.push_internal(cx, WriteOwner::MemberChange, command.encode());
+        if self.is_requesting || cx.now < self.retry_at {
+            return;
         }
+        self.is_requesting = writes.push_internal(cx, WriteOwner::MemberChange, command.encode());
+        if let Command::ChangeMembers(change) = command
+            && self.is_requesting
+        {
+            report_request(cx, change);
+        }
+    }
+
+    /// Handles the response to the request. Each refusal in a row doubles the pause after it.
+    pub fn on_response(&mut self, cx: &Context, response: &Response) {
+        self.pause = match response {
+            Response::Applied(CommandResponse::Rejected(_)) => {
+                (self.pause * 2).clamp(cx.settings.tick, cx.settings.election * CHANGE_TIMEOUTS)
+            }
+            _ => Duration::ZERO,
+        };
+        (self.is_requesting, self.retry_at) = (false, cx.now.after(self.pause));
     }
 
     pub fn end_attempt(&mut self, cx: &mut Context) {
@@ -122,7 +147,10 @@ impl<'a> ChangeHandler<'a> {
         if applied < attempt.proposed || term != self.cx.role.term || is_joint {
             return;
         }
-        let is_late = self.cx.now >= attempt.deadline;
+        // The only voter must not give up after its successor has become the second one.
+        let has_begun =
+            pending.change.promoted().iter().any(|id| self.machine.conf().is_voter(*id));
+        let is_late = self.cx.now >= attempt.deadline && !has_begun;
         let refusal = match self.next_action(&pending) {
             ChangeAction::Finish => None,
             ChangeAction::Refuse(reason) => Some(reason),
@@ -173,8 +201,8 @@ impl<'a> ChangeHandler<'a> {
                 self.cx.peers.name(subject),
             ));
         }
-        if matches!(pending.change, MemberChange::Promote { .. }) && !is_reachable(&subject) {
-            return ChangeAction::Wait(MemberRejection::NotCaughtUp(self.cx.peers.name(subject)));
+        if let Some(&id) = pending.change.promoted().iter().find(|id| !is_reachable(id)) {
+            return self.await_learner(pending, id);
         }
         let (reachable, missing): (Vec<_>, Vec<_>) = voters.iter().copied().partition(is_reachable);
         if reachable.len() < quorum {
@@ -192,11 +220,25 @@ impl<'a> ChangeHandler<'a> {
             MemberChange::CheckStop { .. } => ChangeAction::Finish,
             _ if !voters.contains(&own) => {
                 let successors = reachable.into_iter().filter(|id| conf.voters.contains(id));
-                let best = successors.max_by_key(|id| self.consensus.acknowledged(*id));
+                let members = self.machine.members();
+                let best = successors
+                    .max_by_key(|id| (members.is_willing(*id), self.consensus.acknowledged(*id)));
                 best.map_or(ChangeAction::Wait(MemberRejection::TimedOut), ChangeAction::HandOver)
             }
             MemberChange::Move { address, .. } => ChangeAction::TryAddress(address.clone()),
             _ => ChangeAction::Configure,
+        }
+    }
+
+    /// Waits for a learner, unless it has fallen silent and the leader can choose another one.
+    fn await_learner(&self, pending: &PendingChange, id: NodeId) -> ChangeAction {
+        let reason = MemberRejection::NotCaughtUp(self.cx.peers.name(id));
+        let absence = self.cx.peers.by_id.get(&id).map(|peer| peer.absence);
+        match pending.change {
+            MemberChange::MoveVotes { .. } if absence > Some(self.cx.settings.election / 2) => {
+                ChangeAction::Refuse(reason)
+            }
+            _ => ChangeAction::Wait(reason),
         }
     }
 
@@ -217,5 +259,24 @@ impl<'a> ChangeHandler<'a> {
             }
         }
         greet(self.cx, self.consensus, member);
+    }
+}
+
+fn report_request(cx: &Context, change: &MemberChange) {
+    let names = |ids: &[NodeId]| Vec::from_iter(ids.iter().map(|id| cx.peers.name(*id))).join(", ");
+    match *change {
+        MemberChange::MoveVotes { .. } => {
+            let (promoted, demoted) = (names(change.promoted()), names(change.demoted()));
+            cx.report(move |cluster, member| {
+                tracing::info!(%cluster, member, promoted, demoted, "changing the voters");
+            });
+        }
+        MemberChange::Evict { id } => {
+            let peer = cx.peers.name(id);
+            cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, peer, %id, "removing a member that stays silent");
+            });
+        }
+        _ => {}
     }
 }

@@ -12,13 +12,12 @@ use super::super::envelope::EnvelopeBody;
 use super::super::{Context, NodeState, Replica};
 use super::admission::{Admission, ReplicaEnd};
 use super::changes::ChangeCoordinator;
+use super::report::{MemberProgress, ProgressReport};
 use super::upgrade::due_raise;
 use crate::agent::PendingWrites;
 use crate::autopilot::{Autopilot, AutopilotSettings, MemberObservation};
-use crate::codec::impl_encode;
-use crate::ids::{Index, NodeId, Term};
-use crate::membership::{MAX_LISTED_MEMBERS, MemberInfo, MemberList, MemberRole, PromotionDelay};
-use crate::state_machine::{Command, Member, MemberChange, Membership, StateMachine};
+use crate::ids::{Index, NodeId};
+use crate::state_machine::{Command, Member, Membership, StateMachine};
 use crate::time::{Instant, nanos};
 use crate::vec_map::VecMap;
 
@@ -28,47 +27,26 @@ const REPORTS_PER_TIMEOUT: u32 = 4;
 /// A learner that lacks at most this many entries has caught up.
 const MAX_PROMOTION_LAG: u64 = 1_024;
 
-/// The measurements of the leader.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProgressReport {
-    members: VecMap<NodeId, MemberProgress>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct MemberProgress {
-    /// The last committed entry that the member has acknowledged, to any leader.
-    acknowledged: (Index, Term),
-    lag: Option<u64>,
-    /// The time since its last envelope, in nanoseconds.
-    silence: Option<u64>,
-    promotion_delay: Option<PromotionDelay>,
-    /// See [`PeerInfo::absence`](super::super::peers::PeerInfo::absence). In nanoseconds.
-    absence: u64,
-    is_disk_full: bool,
-}
-
-impl_encode!(struct ProgressReport { members });
-impl_encode!(struct MemberProgress {
-    acknowledged, lag, silence, promotion_delay, absence, is_disk_full
-});
-
-impl ProgressReport {
-    pub fn is_valid(&self) -> bool {
-        self.members.len() <= MAX_LISTED_MEMBERS
-    }
-}
+/// How long the failures of a member count after its last one.
+const FAILURE_MEMORY: Duration = Duration::from_secs(3_600);
 
 /// The health of the members, as far as this one knows it.
 #[derive(Debug, Default)]
 pub struct MemberHealth {
-    /// The last report from a leader.
-    received: ProgressReport,
+    /// The last report of any leader, including this member.
+    last_report: ProgressReport,
     awaits_other_cluster: bool,
     next_report_at: Instant,
+    /// The version of the list at the last tick of this leader, and the first tick that had it.
+    reported: (Index, Instant),
+    /// The voters at the last tick.
+    voters: Vec<NodeId>,
+    /// How often each member has lost its vote by silence, and when it last has.
+    failures: VecMap<NodeId, (u32, Instant)>,
     learners: VecMap<NodeId, LearnerRound>,
     /// When this member first saw each unused invitation, by member and index.
     invitations: VecMap<(NodeId, Index), Instant>,
-    /// The minimum number of voters that was last compared with the setting.
+    /// The number of voters that was last compared with the setting.
     compared_voters: usize,
 }
 
@@ -83,6 +61,27 @@ struct LearnerRound {
     began: Instant,
     /// Since when all rounds have been short.
     keeps_up_since: Option<Instant>,
+    /// What the learner had acknowledged at the start of the round.
+    acknowledged: Index,
+    measured_since: Instant,
+}
+
+impl LearnerRound {
+    fn new(target: Index, now: Instant) -> Self {
+        let acknowledged = Index::default();
+        Self { target, began: now, keeps_up_since: None, acknowledged, measured_since: now }
+    }
+
+    fn update(&mut self, cx: &Context, id: NodeId, acknowledged: Index, commit: Index) {
+        let is_short = cx.is_responding(id) && cx.now.since(self.began) < cx.settings.election;
+        self.keeps_up_since = self.keeps_up_since.filter(|_| is_short);
+        // A learner without a snapshot, or with a hanging disk, responds but acknowledges nothing.
+        let max_lag = if acknowledged > self.acknowledged { MAX_PROMOTION_LAG } else { 0 };
+        if self.target.get().saturating_sub(acknowledged.get()) <= max_lag {
+            (self.target, self.began, self.acknowledged) = (commit, cx.now, acknowledged);
+            self.keeps_up_since = self.keeps_up_since.or(is_short.then_some(cx.now));
+        }
+    }
 }
 
 impl MemberHealth {
@@ -91,9 +90,15 @@ impl MemberHealth {
         self.next_report_at = Instant::default();
     }
 
-    /// Warns if the cluster has another minimum number of voters than the setting of this node.
-    pub fn compare_min_voters(&mut self, cx: &Context, members: &Membership) {
-        let (voters, setting) = (members.min_voters(), cx.settings.voters);
+    /// Returns whether this leader has had a tick to tell the others about the current list.
+    pub fn has_reported(&self, cx: &Context, members: &Membership) -> bool {
+        let (version, since) = self.reported;
+        version == members.version() && cx.now.since(since) >= cx.settings.tick
+    }
+
+    /// Warns if the cluster has another number of voters than the setting of this node.
+    pub fn compare_target_voters(&mut self, cx: &Context, members: &Membership) {
+        let (voters, setting) = (members.target_voters(), cx.settings.voters);
         if std::mem::replace(&mut self.compared_voters, voters) != voters
             && ![0, setting].contains(&voters)
             && cx.settings.autopilot
@@ -109,25 +114,32 @@ impl MemberHealth {
 
     /// Returns the policy of this leader, with its current observations.
     fn autopilot<'a>(&self, cx: &Context, members: &'a Membership) -> Autopilot<'a> {
+        let (age, election) = (|at| cx.now.since(at), cx.settings.election);
         let observe = |&Member { id, invited_at, .. }: &Member| {
-            let current_since = self.learners.get(&id).and_then(|round| round.keeps_up_since);
+            let (peer, round) = (cx.peers.by_id.get(&id)?, self.learners.get(&id));
             let observation = MemberObservation {
-                is_responding: cx.is_responding(id),
-                absence: cx.peers.by_id.get(&id).filter(|it| it.is_lost).map(|it| it.absence),
-                current_for: current_since.map(|at| cx.now.since(at)),
-                invited_for: self.invitations.get(&(id, invited_at)).map(|at| cx.now.since(*at)),
+                silence: peer.last_heard.map(age).filter(|age| *age < election),
+                absence: peer.lost_for(cx.settings.tick),
+                current_for: round.and_then(|round| round.keeps_up_since).map(age),
+                is_unmeasured: round.is_none_or(|round| age(round.measured_since) < election)
+                    && peer.absence < election,
+                is_disk_full: peer_room(cx, id) < DiskRoom::Data,
+                failures: self.failures.get(&id).map_or(0, |(count, _)| *count),
+                invited_for: self.invitations.get(&(id, invited_at)).copied().map(age),
             };
-            (id, observation)
+            Some((id, observation))
         };
         Autopilot {
             settings: AutopilotSettings {
-                evicts: cx.settings.autopilot,
+                is_enabled: cx.settings.autopilot,
+                election,
                 promotion_delay: cx.settings.promotion_delay,
                 remove_after: cx.settings.remove_after,
                 invitation_ttl: cx.settings.invitation_ttl,
             },
             members,
-            observations: members.iter().map(observe).collect(),
+            leader: cx.identity.node,
+            observations: members.iter().filter_map(observe).collect(),
             awaits_other_cluster: self.awaits_other_cluster,
         }
     }
@@ -141,9 +153,10 @@ impl MemberHealth {
         disk: &DiskState,
     ) -> ProgressReport {
         if !cx.is_leader() {
-            return self.received.clone();
+            return self.last_report.clone();
         }
-        let (commit, autopilot) = (consensus.status().commit, self.autopilot(cx, members));
+        let commit = consensus.status().commit;
+        let delays = self.autopilot(cx, members).promotion_delays();
         let progress = |member: &Member| {
             let peer = cx.peers.by_id.get(&member.id)?;
             let acknowledged = peer.acknowledged.max(consensus.acknowledged(member.id));
@@ -154,7 +167,7 @@ impl MemberHealth {
                 acknowledged,
                 lag: is_known.then(|| commit.get().saturating_sub(acknowledged.0.get())),
                 silence: last_heard.map(|at| nanos(cx.now.since(at))),
-                promotion_delay: autopilot.promotion_delay(member),
+                promotion_delay: delays.get(&member.id).copied(),
                 absence: if is_leader { 0 } else { nanos(peer.absence) },
                 is_disk_full: if is_leader {
                     disk.is_full()
@@ -164,7 +177,8 @@ impl MemberHealth {
             };
             Some((member.id, progress))
         };
-        ProgressReport { members: members.iter().filter_map(progress).collect() }
+        let version = members.version();
+        ProgressReport { version, members: members.iter().filter_map(progress).collect() }
     }
 }
 
@@ -196,23 +210,33 @@ impl<'a> HealthHandler<'a> {
             self.cx.peers.clear_reports();
         }
         self.note_invitations();
+        self.count_failures();
     }
 
     /// Measures the members, acts on the result and reports it.
     fn watch_members(&mut self) {
         self.count_silent_ticks();
         self.measure_learners();
-        self.request_due_change();
+        if let Some(change) = self.health.autopilot(self.cx, self.machine.members()).next_change() {
+            self.changes.request(self.cx, self.writes, &Command::ChangeMembers(Box::new(change)));
+        }
         if let Some(raise) = due_raise(self.cx, self.machine) {
             self.changes.request(self.cx, self.writes, &raise);
         }
-        if self.cx.now >= self.health.next_report_at && self.machine.members().len() > 1 {
+        // New standbys and closing voters wait for a report about the current list.
+        let members = self.machine.members();
+        let is_new = self.health.reported.0 != members.version();
+        if is_new {
+            self.health.reported = (members.version(), self.cx.now);
+        }
+        let is_awaited = is_new && members.iter().any(|member| member.is_standby);
+        if (is_awaited || self.cx.now >= self.health.next_report_at) && members.len() > 1 {
             let interval = self.cx.settings.election / REPORTS_PER_TIMEOUT;
             self.health.next_report_at = self.cx.now.after(interval);
             note_acknowledged(self.cx, self.consensus);
-            let Self { cx, machine, consensus, disk, health, .. } = self;
-            let report = health.report(cx, machine.members(), consensus, disk);
-            let report = EnvelopeBody::Progress(report);
+            let Self { cx, consensus, disk, health, .. } = self;
+            health.last_report = health.report(cx, members, consensus, disk);
+            let report = EnvelopeBody::Progress(health.last_report.clone());
             self.cx.peers.others().into_iter().for_each(|id| self.cx.send(id, &report));
         }
     }
@@ -245,41 +269,32 @@ impl<'a> HealthHandler<'a> {
     }
 
     fn measure_learners(&mut self) {
-        let (now, learners) = (self.cx.now, &self.machine.conf().learners);
+        let (learners, commit) = (&self.machine.conf().learners, self.machine.applied().0);
         self.health.learners.retain(|id, _| learners.contains(id));
         for &id in learners {
-            let (commit, (acknowledged, _)) =
-                (self.machine.applied().0, self.consensus.acknowledged(id));
-            let is_responding = self.cx.is_responding(id);
-            let first = LearnerRound { target: commit, began: now, keeps_up_since: None };
-            let round = self.health.learners.get_or_insert_with(id, || first);
-            let is_short = is_responding && now.since(round.began) < self.cx.settings.election;
-            round.keeps_up_since = round.keeps_up_since.filter(|_| is_short);
-            // A learner without a snapshot has acknowledged nothing.
-            if acknowledged.get() > 0
-                && round.target.get().saturating_sub(acknowledged.get()) <= MAX_PROMOTION_LAG
-            {
-                (round.target, round.began) = (commit, now);
-                round.keeps_up_since = round.keeps_up_since.or(is_short.then_some(now));
-            }
+            let first = || LearnerRound::new(commit, self.cx.now);
+            let round = self.health.learners.get_or_insert_with(id, first);
+            round.update(self.cx, id, self.consensus.acknowledged(id).0, commit);
         }
     }
 
-    fn request_due_change(&mut self) {
-        let change = self.health.autopilot(self.cx, self.machine.members()).next_change();
-        let Some(change) = change.filter(|_| !self.changes.is_requesting) else { return };
-        if let MemberChange::Promote { id, .. } = &change {
-            // If the promotion is refused, the learner must prove itself again.
-            self.health.learners.remove(id);
+    /// Counts a failure for each voter that has become a standby while it was silent.
+    ///
+    /// All members count, so that a new leader knows the replicas that flap.
+    fn count_failures(&mut self) {
+        let Self { cx, health, machine, .. } = self;
+        let members = machine.members();
+        let is_recent = |at| cx.now.since(at) < FAILURE_MEMORY;
+        health.failures.retain(|id, (_, at)| members.get(*id).is_some() && is_recent(*at));
+        for member in health.voters.iter().filter_map(|id| members.get(*id)) {
+            let peer = cx.peers.by_id.get(&member.id);
+            let is_silent = peer.is_some_and(|it| it.is_lost || it.absence >= cx.settings.election);
+            if member.is_standby && member.candidacy.is_willing() && is_silent {
+                let (count, at) = health.failures.get_or_insert_with(member.id, Default::default);
+                (*count, *at) = (count.saturating_add(1), cx.now);
+            }
         }
-        if let MemberChange::Promote { evicts: Some(id), .. } | MemberChange::Evict { id } = change
-        {
-            let peer = self.cx.peers.name(id);
-            self.cx.report(move |cluster, member| {
-                tracing::warn!(%cluster, member, peer, %id, "removing a member that stays silent");
-            });
-        }
-        self.changes.request(self.cx, self.writes, &Command::ChangeMembers(Box::new(change)));
+        health.voters = members.iter().filter(|it| !it.learner).map(|it| it.id).collect();
     }
 
     /// Starts the clock of new invitations. All members do, so that a new leader continues it.
@@ -308,7 +323,7 @@ impl<'a> HealthHandler<'a> {
         if own.is_some_and(|(index, term)| !self.consensus.reaches(index, term)) {
             self.admission.end(ReplicaEnd::Outdated);
         }
-        (self.health.received, self.cx.leader_heard_at) = (report, Some(self.cx.now));
+        (self.health.last_report, self.cx.leader_heard_at) = (report, Some(self.cx.now));
     }
 }
 
@@ -319,45 +334,4 @@ pub(super) fn note_acknowledged(cx: &mut Context, consensus: &Consensus) {
             peer.acknowledged = peer.acknowledged.max(consensus.acknowledged(*id));
         }
     }
-}
-
-/// Returns the members with the last measurements of the leader.
-pub fn member_list(cx: &Context, members: &Membership, report: &ProgressReport) -> MemberList {
-    let received_at = cx.leader_heard_at.filter(|_| !cx.is_leader());
-    let age = received_at.map(|at| cx.now.since(at)).unwrap_or_default();
-    let info = |member: &Member| {
-        let progress = report.members.get(&member.id);
-        let role = match member.incarnation {
-            _ if !member.learner => MemberRole::Voter,
-            Some(_) => MemberRole::Learner,
-            None => MemberRole::Invited,
-        };
-        let reported = progress.and_then(|it| it.promotion_delay);
-        let promotion_delay = match role {
-            MemberRole::Voter => None,
-            MemberRole::Invited => Some(PromotionDelay::NotStarted),
-            _ if !cx.has_contact() => Some(PromotionDelay::Unreachable),
-            // The report may be older than the role.
-            _ if member.stays_learner => reported.or(Some(PromotionDelay::Manual)),
-            _ => reported.or(Some(PromotionDelay::Stabilizing)),
-        };
-        let silence = progress.and_then(|it| it.silence).map(Duration::from_nanos);
-        MemberInfo {
-            id: member.id,
-            name: member.name.clone(),
-            address: member.address.clone(),
-            role,
-            has_final_role: member.has_final_role(),
-            version: Some(member.version.clone()).filter(|version| !version.is_empty()),
-            formats: member.formats,
-            replaces: member.replaces,
-            lag: progress.and_then(|it| it.lag),
-            last_heard: silence.map(|silence| silence.saturating_add(age)),
-            promotion_delay,
-            is_disk_full: progress.is_some_and(|it| it.is_disk_full),
-        }
-    };
-    let (version, leader) = (members.version(), cx.role.leader);
-    let min_voters = members.min_voters();
-    MemberList { version, leader, min_voters, members: members.iter().map(info).collect() }
 }

@@ -8,6 +8,7 @@
 //! | `strangers.rs` | what the hellos of a node that is not a member can achieve |
 //! | `admission.rs` | what this node concludes from these responses |
 //! | `health.rs` | the leader observes all members for the policy in `autopilot/` |
+//! | `report.rs` | the leader reports its observations; whether a member is ready, or may close |
 //! | `changes.rs` | the leader carries out or refuses a requested change |
 //! | `upgrade.rs` | the leader raises the format, and this node follows it or halts |
 //!
@@ -19,20 +20,22 @@ mod health;
 mod hello;
 mod plan;
 mod probe;
+mod report;
 mod strangers;
 mod upgrade;
 
 pub use self::admission::{Admission, ReplicaEnd};
 pub use self::changes::{ChangeCoordinator, ChangeHandler};
-pub use self::health::{HealthHandler, MemberHealth, ProgressReport, member_list};
+pub use self::health::{HealthHandler, MemberHealth};
 pub use self::hello::{Hello, HelloHandler};
 #[cfg(any(test, feature = "internals"))]
 pub use self::hello::{HelloReply, Verdict};
 pub use self::plan::{CreatedMember, FoundRequest, MemberPlan, OldFiles, SecretSeed};
 pub use self::probe::{
     Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe, SearchInput, SearchMessage,
-    removal_proof,
+    outdated_proof, removal_proof,
 };
+pub use self::report::{ProgressReport, ReportedMembers};
 use super::io::Input;
 use crate::error::Result;
 

@@ -64,7 +64,7 @@ pub struct FoundRequest {
 #[derive(Clone, Debug)]
 pub struct MemberPlan {
     pub identity: NodeIdentity,
-    /// The first state. That of a member that joins has only the cluster.
+    /// The first state. For a member that joins, it has only the cluster.
     pub genesis: Genesis,
     /// The file with the keys, leases and attributes of the first state.
     pub backup: Option<PathBuf>,
@@ -121,7 +121,7 @@ impl MemberPlan {
             cluster: ClusterId::new(seed.number(Purpose::Cluster, nth)),
             members: invited.into_iter().chain([founder]).collect(),
             metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },
-            min_voters: settings.voters,
+            target_voters: settings.voters,
             secret: seed.number(Purpose::Secret, 0),
         };
         Self { identity, genesis, backup: None, old_files: OldFiles::None }

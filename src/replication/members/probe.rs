@@ -78,6 +78,8 @@ pub struct NodeReport {
     pub leader: Option<String>,
     /// The member that it runs. An answer contains this only with the autopilot.
     pub member: Option<(NodeId, (Incarnation, BootId))>,
+    /// Whether it is set never to vote, and so does not count for a new cluster.
+    pub never_votes: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -112,15 +114,17 @@ pub struct Answer {
     pub view: Option<ClusterView>,
     /// Why the leader does not accept the join now.
     pub refusal: Option<String>,
-    /// If the asking member was removed, a [`removal_proof`] with each secret of the cluster.
-    pub removal_proofs: Vec<u64>,
+    /// If the prober must end, a [`removal_proof`] or an [`outdated_proof`] with each secret.
+    pub proofs: Vec<u64>,
 }
 
 impl_encode!(enum SearchMessage { 1: Probe(probe), 2: Answer(answer) });
-impl_encode!(struct NodeReport { token, is_empty, is_healing, cluster, is_open, leader, member });
+impl_encode!(struct NodeReport {
+    token, is_empty, is_healing, cluster, is_open, leader, member, never_votes
+});
 impl_encode!(struct Probe { nonce, target, expected_name, sender, join });
 impl_encode!(struct JoinRequest { cluster, id, incarnation, formats });
-impl_encode!(struct Answer { nonce, target, sender, view, refusal, removal_proofs });
+impl_encode!(struct Answer { nonce, target, sender, view, refusal, proofs });
 
 impl SearchMessage {
     pub fn seal(&self) -> Bytes {
@@ -162,10 +166,10 @@ impl SearchMessage {
                     && sender.is_valid()
                     && join.is_none_or(is_complete)
             }
-            Self::Answer(Answer { target, sender, view, refusal, removal_proofs, .. }) => {
+            Self::Answer(Answer { target, sender, view, refusal, proofs, .. }) => {
                 fits("", target)
                     && sender.is_valid()
-                    && removal_proofs.len() <= MAX_SECRETS
+                    && proofs.len() <= MAX_SECRETS
                     && view.as_ref().is_none_or(ClusterView::is_valid)
                     && refusal.as_ref().is_none_or(|reason| reason.len() <= MAX_REASON_BYTES)
             }
@@ -178,6 +182,11 @@ impl SearchMessage {
 /// Only a node that knows `secret` can compute or check the proof, and it holds for no other id.
 pub fn removal_proof(secret: u64, id: NodeId, may_return: bool) -> u64 {
     hash(&[secret, id.get(), may_return.into()], "removed")
+}
+
+/// Returns the proof that the log has a later boot of the member `id`. See [`removal_proof`].
+pub fn outdated_proof(secret: u64, id: NodeId, boot: BootId) -> u64 {
+    hash(&[secret, id.get(), boot.get()], "outdated")
 }
 
 /// Returns a number that does not reveal the input. It is never 0.

@@ -5,7 +5,7 @@ use crate::format::{Format, FormatRange};
 use crate::mvcc::RangeSet;
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::state_machine::queue::ClaimTag;
-use crate::state_machine::{ClientStamp, InviteCommand};
+use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand};
 use crate::test_effort::proptest_cases;
 
 fn origin() -> Origin {
@@ -154,7 +154,9 @@ fn member_samples() -> Vec<Command> {
     let changes = [
         MemberChange::Invite(invite),
         MemberChange::Bind { id, incarnation, name: text() },
-        MemberChange::Promote { id, is_automatic: true, evicts: None },
+        MemberChange::Promote { id },
+        MemberChange::MoveVotes { version: index, promoted: vec![id], demoted: Vec::new() },
+        MemberChange::MarkStandby { id },
         MemberChange::Demote { id },
         MemberChange::Remove { id },
         MemberChange::Expire { id, invited_at: index },
@@ -167,16 +169,18 @@ fn member_samples() -> Vec<Command> {
     ];
     let refusal = Some(Box::new(MemberRejection::NoQuorum(vec![text()])));
     let others = [
-        Command::Announce {
+        Command::Announce(Box::new(Announcement {
             formats: FormatRange::new(Format::FIRST, Format::FIRST.next()).unwrap(),
             address: None,
             version: text(),
-        },
-        Command::Announce {
+            candidacy: Candidacy { zone: Some(text()), never_votes: true, is_closing: false },
+        })),
+        Command::Announce(Box::new(Announcement {
             formats: FormatRange::default(),
             address: Some(text()),
             version: String::new(),
-        },
+            ..Announcement::default()
+        })),
         Command::RaiseFormat { format: Format::FIRST.next() },
         Command::FinishChange { requested_at: index, refusal: None, secret: 5 },
         Command::FinishChange { requested_at: index, refusal, secret: 0 },
@@ -358,11 +362,12 @@ fn an_empty_key_is_rejected() {
 fn members_beyond_the_limits_are_rejected() {
     let (id, address) = (NodeId::new(1), "a".repeat(1_025));
     for command in [
-        Command::Announce {
+        Command::Announce(Box::new(Announcement {
             formats: FormatRange::default(),
             address: Some(address.clone()),
             version: String::new(),
-        },
+            ..Announcement::default()
+        })),
         Command::ChangeMembers(Box::new(MemberChange::Move { id, address: address.clone() })),
         Command::ChangeMembers(Box::new(MemberChange::SwapAddress {
             id,

@@ -15,16 +15,15 @@
 //! disk also knows there that the new configuration is committed. Until a quorum does, an election
 //! may need the vote of the member that leaves, so that member must not stop earlier.
 
-use super::{Member, Membership};
+use super::{Member, MemberRejection, Membership};
 use crate::codec::impl_encode;
 use crate::entry::{ConfState, ConfStep};
-use crate::error::{Error, ErrorKind};
 use crate::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::membership::{MAX_LISTED_MEMBERS, MAX_MEMBERS, MAX_SECRETS, fits};
 use crate::state_machine::Origin;
 
 /// The maximum number of additional members that join at the same time. Each needs a snapshot.
-const MAX_JOINING: usize = 2;
+pub(super) const MAX_JOINING: usize = 2;
 
 /// A request to change the members. Repeating a request that has succeeded changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,11 +39,6 @@ pub enum MemberChange {
     /// Makes a learner a voter, and removes the member that it replaces.
     Promote {
         id: NodeId,
-        /// Whether the leader requests this by itself. It then has no effect on a learner that was
-        /// demoted meanwhile.
-        is_automatic: bool,
-        /// A silent voter that leaves in the same step. Its replica may return.
-        evicts: Option<NodeId>,
     },
     Demote {
         id: NodeId,
@@ -52,7 +46,7 @@ pub enum MemberChange {
     Remove {
         id: NodeId,
     },
-    /// Removes a silent member, unless fewer than the minimum number of voters would remain.
+    /// Removes a silent member, unless it votes.
     Evict {
         id: NodeId,
     },
@@ -60,7 +54,7 @@ pub enum MemberChange {
     Leave {
         id: NodeId,
     },
-    /// Sets the minimum number of voters.
+    /// Sets the number of voters.
     SetVoters {
         count: usize,
     },
@@ -84,12 +78,24 @@ pub enum MemberChange {
         old: String,
         new: String,
     },
+    /// The choice of the leader: promotes learners, and makes voters standbys, in one change.
+    ///
+    /// It has no effect if the list no longer has the `version` for which the leader has chosen.
+    MoveVotes {
+        version: Index,
+        promoted: Vec<NodeId>,
+        demoted: Vec<NodeId>,
+    },
+    /// Records that a learner has caught up, and that the cluster does not need its vote.
+    MarkStandby {
+        id: NodeId,
+    },
 }
 
 impl_encode!(enum MemberChange {
     1: Invite(invite),
     2: Bind { id, incarnation, name },
-    3: Promote { id, is_automatic, evicts },
+    3: Promote { id },
     4: Demote { id },
     5: Remove { id },
     6: Expire { id, invited_at },
@@ -99,6 +105,8 @@ impl_encode!(enum MemberChange {
     10: Leave { id },
     11: SetVoters { count },
     12: SwapAddress { id, old, new },
+    13: MoveVotes { version, promoted, demoted },
+    14: MarkStandby { id },
 });
 
 /// Adds a learner with a new id.
@@ -124,8 +132,25 @@ impl MemberChange {
             Self::Move { address, .. } => fits("", address),
             Self::SwapAddress { old, new, .. } => fits("", old) && fits("", new),
             Self::SetVoters { count } => (1..=MAX_MEMBERS).contains(count),
+            Self::MoveVotes { promoted, demoted, .. } => {
+                [promoted, demoted].iter().all(|ids| ids.is_sorted_by(|a, b| a < b))
+            }
             _ => true,
         }
+    }
+
+    /// Returns the learners that become voters.
+    pub fn promoted(&self) -> &[NodeId] {
+        match self {
+            Self::Promote { id } => std::slice::from_ref(id),
+            Self::MoveVotes { promoted, .. } => promoted,
+            _ => &[],
+        }
+    }
+
+    /// Returns the voters that become standbys.
+    pub fn demoted(&self) -> &[NodeId] {
+        if let Self::MoveVotes { demoted, .. } = self { demoted } else { &[] }
     }
 }
 
@@ -159,77 +184,6 @@ impl PendingChange {
             voters.extend(matches!(step, ConfStep::Voter(_)).then_some(id));
         }
         voters
-    }
-}
-
-/// The reason why a change of the members was refused. Nothing has changed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MemberRejection {
-    #[error("no member has the id {0}: list the members to find their ids")]
-    NotFound(NodeId),
-    #[error(
-        "member {id} has the name {name:?} already: use another, or replace or remove that member"
-    )]
-    NameInUse { id: NodeId, name: String },
-    #[error("member {name:?} has the address {address:?} already: use another address")]
-    AddressInUse { name: String, address: String },
-    #[error("member {0:?} is the last voter: add another voter first")]
-    LastVoter(String),
-    #[error("too many members (limit {0}): remove one first")]
-    TooManyMembers(usize),
-    #[error(
-        "too many members are joining: {} (limit {MAX_JOINING}): wait until one is a voter, or \
-         remove it",
-        .0.join(", ")
-    )]
-    TooManyJoining(Vec<String>),
-    #[error(
-        "the voters that respond would have no quorum, because it would lack {}: start or replace \
-         the members that are down first",
-        .0.join(", ")
-    )]
-    NoQuorum(Vec<String>),
-    #[error("the other voters have no quorum without member {0:?}: add a voter first")]
-    Indispensable(String),
-    #[error("learner {0:?} has not caught up with the leader: start it, and retry later")]
-    NotCaughtUp(String),
-    #[error("member {name:?} has not responded at the address {address:?}: start it there first")]
-    NoResponse { name: String, address: String },
-    #[error("the leader could not carry out the change in time: retry")]
-    TimedOut,
-}
-
-impl_encode!(enum MemberRejection {
-    1: NotFound(id),
-    2: NameInUse { id, name },
-    3: AddressInUse { name, address },
-    4: LastVoter(name),
-    5: TooManyMembers(limit),
-    6: TooManyJoining(names),
-    7: NoQuorum(missing),
-    8: NotCaughtUp(name),
-    9: NoResponse { name, address },
-    10: TimedOut,
-    11: Indispensable(name),
-});
-
-impl From<MemberRejection> for Error {
-    fn from(rejection: MemberRejection) -> Self {
-        let kind = match rejection {
-            MemberRejection::NotFound(_) => ErrorKind::MemberNotFound,
-            MemberRejection::NameInUse { .. } | MemberRejection::AddressInUse { .. } => {
-                ErrorKind::MemberExists
-            }
-            MemberRejection::LastVoter(_)
-            | MemberRejection::Indispensable(_)
-            | MemberRejection::NoQuorum(_) => ErrorKind::NoQuorum,
-            MemberRejection::TooManyMembers(_) => ErrorKind::TooLarge,
-            MemberRejection::TooManyJoining(_) => ErrorKind::Overloaded,
-            MemberRejection::NotCaughtUp(_)
-            | MemberRejection::NoResponse { .. }
-            | MemberRejection::TimedOut => ErrorKind::Unavailable,
-        };
-        Self::new(kind, rejection.to_string())
     }
 }
 
@@ -296,16 +250,14 @@ impl Membership {
             self.version = index;
         }
         let is_member = |id: &NodeId| conf.contains(*id);
-        let is_temporary = matches!(
-            pending.change,
-            MemberChange::Evict { .. }
-                | MemberChange::Leave { .. }
-                | MemberChange::Promote { evicts: Some(_), .. }
-        );
+        let is_temporary =
+            matches!(pending.change, MemberChange::Evict { .. } | MemberChange::Leave { .. });
         match (pending.change, self.by_id.get_mut(&pending.member)) {
             (MemberChange::Move { address, .. }, Some(member)) => member.address = address,
             (MemberChange::Demote { .. }, Some(member)) => member.stays_learner = true,
-            (MemberChange::Promote { .. }, Some(member)) => member.stays_learner = false,
+            (MemberChange::Promote { .. }, Some(member)) => {
+                (member.stays_learner, member.promoted_at) = (false, index);
+            }
             _ => {}
         }
         let gone: Vec<_> = self.by_id.values().filter(|it| !is_member(&it.id)).cloned().collect();
@@ -332,16 +284,23 @@ impl Membership {
     ) -> Result<ChangePlan, MemberRejection> {
         let id = match *change {
             MemberChange::Invite(ref invite) => return self.plan_invite(invite, cluster, index),
-            MemberChange::SetVoters { count } => return Ok(self.set_min_voters(count, index)),
+            MemberChange::SetVoters { count } => {
+                self.set_target_voters(count, index);
+                return Ok(ChangePlan::Done(NodeId::default()));
+            }
             MemberChange::SwapAddress { id, ref old, ref new } => {
                 return self.swap_address(id, old, new, index);
+            }
+            MemberChange::MoveVotes { version, ref promoted, ref demoted } => {
+                return Ok(self.plan_votes(version, promoted, demoted));
             }
             MemberChange::Remove { id } if self.is_removed(id) => {
                 self.removed.insert(id, false);
                 return Ok(ChangePlan::Done(id));
             }
             MemberChange::Bind { id, .. }
-            | MemberChange::Promote { id, .. }
+            | MemberChange::Promote { id }
+            | MemberChange::MarkStandby { id }
             | MemberChange::Demote { id }
             | MemberChange::Remove { id }
             | MemberChange::Evict { id }
@@ -357,12 +316,26 @@ impl Membership {
         Ok(steps.map_or(ChangePlan::Done(id), |steps| ChangePlan::Steps(id, steps)))
     }
 
-    fn set_min_voters(&mut self, count: usize, index: Index) -> ChangePlan {
-        if std::mem::replace(&mut self.min_voters, count) != count {
-            self.version = index;
+    fn plan_votes(&self, version: Index, promoted: &[NodeId], demoted: &[NodeId]) -> ChangePlan {
+        let is_valid = version == self.version
+            && promoted.iter().all(|id| self.get(*id).is_some_and(Member::is_candidate))
+            && demoted.iter().all(|id| self.get(*id).is_some_and(|member| !member.learner))
+            && (demoted.len() < self.voter_count() || (demoted.len(), promoted.len()) == (1, 1));
+        match promoted.first().or(demoted.first()) {
+            Some(&id) if is_valid => ChangePlan::Steps(id, self.vote_steps(promoted, demoted)),
+            _ => ChangePlan::Done(NodeId::default()),
         }
-        self.open_if_complete();
-        ChangePlan::Done(NodeId::default())
+    }
+
+    /// Returns the steps that move votes, and that remove the members that the new voters replace.
+    ///
+    /// The only voter is the leader, and keeps its vote until it can transfer its leadership.
+    fn vote_steps(&self, promoted: &[NodeId], demoted: &[NodeId]) -> Vec<ConfStep> {
+        let may_go = |id: &NodeId| self.iter().any(|other| !other.learner && other.id != *id);
+        let replaced = promoted.iter().filter_map(|id| self.get(*id)?.replaces);
+        let removals = replaced.filter(may_go).map(ConfStep::Remove);
+        let demotions = demoted.iter().copied().filter(may_go).map(ConfStep::Learner);
+        promoted.iter().copied().map(ConfStep::Voter).chain(demotions).chain(removals).collect()
     }
 
     fn swap_address(
@@ -408,26 +381,24 @@ impl Membership {
                 (member.incarnation, self.version) = (Some(incarnation), index);
                 None
             }
-            MemberChange::Promote { is_automatic, evicts, .. }
-                if member.learner && !(is_automatic && member.stays_learner) =>
+            MemberChange::Promote { .. } if member.learner && member.candidacy.never_votes => {
+                return Err(MemberRejection::NeverVotes(member.name.clone()));
+            }
+            MemberChange::Promote { .. } if member.learner => Some(self.vote_steps(&[id], &[])),
+            MemberChange::MarkStandby { .. }
+                if member.is_joining() && member.incarnation.is_some() =>
             {
-                // The only voter is the leader, and must transfer its leadership before it leaves.
-                // It requests its removal after this change.
-                let replaced = member.replaces.or(evicts.filter(|it| voters.contains(it)));
-                let replaced = replaced.filter(|replaced| voters != [*replaced]);
-                let removal = replaced.map(ConfStep::Remove);
-                Some([ConfStep::Voter(id)].into_iter().chain(removal).collect())
+                (member.is_standby, self.version) = (true, index);
+                None
             }
             MemberChange::Demote { .. } if member.learner => {
                 if !std::mem::replace(&mut member.stays_learner, true) {
-                    self.version = index;
+                    (member.is_standby, self.version) = (false, index);
                 }
                 None
             }
             MemberChange::Demote { .. } => Some(vec![ConfStep::Learner(id)]),
-            MemberChange::Evict { .. } if !member.learner && voters.len() <= self.min_voters => {
-                None
-            }
+            MemberChange::Evict { .. } if !member.learner => None,
             MemberChange::Remove { .. }
             | MemberChange::Evict { .. }
             | MemberChange::Leave { .. } => Some(vec![ConfStep::Remove(id)]),
@@ -469,6 +440,7 @@ impl Membership {
             incarnation: invite.joining.map(|(_, incarnation)| incarnation),
             learner: true,
             has_joined_itself: invite.joining.is_some(),
+            has_predecessor: replaced.is_some_and(|it| it.name == invite.name),
             invited_at: index,
             // The replacement of a learner continues where that learner has stopped.
             stays_learner: replaced.map_or(invite.stays_learner, |it| it.stays_learner),
@@ -550,16 +522,15 @@ fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), Me
     if others.len() >= limit {
         return Err(MemberRejection::TooManyMembers(limit));
     }
-    let is_joining = |it: &Member| {
-        it.learner && it.replaces.is_none() && (!it.stays_learner || it.incarnation.is_none())
-    };
-    let joining: Vec<_> = others.iter().filter(|it| is_joining(it)).collect();
-    if !replaces && joining.len() >= MAX_JOINING {
-        let names =
-            joining.iter().map(|it| if it.name.is_empty() { &it.address } else { &it.name });
-        return Err(MemberRejection::TooManyJoining(names.cloned().collect()));
-    }
-    Ok(())
+    // For a searching node, the leader has counted only the joiners that respond.
+    if replaces || new.has_joined_itself { Ok(()) } else { check_joining(others.iter().copied()) }
+}
+
+/// Fails if these members occupy all slots of joiners.
+pub fn check_joining<'a>(members: impl Iterator<Item = &'a Member>) -> Result<(), MemberRejection> {
+    let name = |it: &Member| if it.name.is_empty() { &it.address } else { &it.name }.clone();
+    let names: Vec<_> = members.filter(|member| member.is_joining()).map(name).collect();
+    if names.len() < MAX_JOINING { Ok(()) } else { Err(MemberRejection::TooManyJoining(names)) }
 }
 
 fn address_in_use(holder: &Member, address: &str) -> MemberRejection {

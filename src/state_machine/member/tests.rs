@@ -34,8 +34,8 @@ impl TestLog {
     }
 
     /// Returns a cluster of the first `count` of the three members.
-    fn with_voters(count: usize, min_voters: usize) -> Self {
-        let mut genesis = Genesis { min_voters, ..genesis() };
+    fn with_voters(count: usize, target_voters: usize) -> Self {
+        let mut genesis = Genesis { target_voters, ..genesis() };
         genesis.members.truncate(count);
         genesis.metadata.conf.voters.truncate(count);
         for member in &mut genesis.members {
@@ -126,7 +126,7 @@ impl TestLog {
             name: String::new(),
         })
         .unwrap();
-        self.change(MemberChange::Promote { id, is_automatic: true, evicts: None }).unwrap();
+        self.change(MemberChange::Promote { id }).unwrap();
     }
 
     fn restored(&self) -> StateMachine {
@@ -190,7 +190,7 @@ fn a_request_waits_for_the_pending_one_and_is_applied_once() {
     assert_eq!(log.request(MemberChange::Remove { id: TWO }).response, CommandResponse::Postponed);
     log.configure();
     log.finish(None);
-    log.change(MemberChange::Promote { id: THREE, is_automatic: false, evicts: None }).unwrap();
+    log.change(MemberChange::Promote { id: THREE }).unwrap();
     assert_eq!(log.apply(&origin, &demote).response, CommandResponse::MemberChanged(THREE));
     assert!(!log.members().get(THREE).unwrap().learner, "the copy has changed nothing");
 }
@@ -300,30 +300,38 @@ fn a_replacement_announces_its_address_while_the_replaced_learner_is_leaving() {
     let node = log.members().pending().unwrap().member;
     let (incarnation, boot) = (Incarnation::new(8), BootId::new(1));
     let origin = Origin { node, incarnation, boot, sequence: 1, watermark: 1 };
-    let announce = Command::Announce {
+    let announce = Command::Announce(Box::new(Announcement {
         formats: FormatRange::SUPPORTED,
         address: Some("d:1".into()),
         version: "1".into(),
-    };
+        ..Announcement::default()
+    }));
     assert_eq!(log.apply(&origin, &announce).response, CommandResponse::Announced);
 }
 
 #[test]
 fn the_leader_does_not_promote_a_learner_that_was_demoted_meanwhile() {
     let mut log = TestLog::new();
-    let id = log.invite("d", "d:1", None).unwrap();
+    let id = THREE;
+    let (incarnation, boot) = (Incarnation::new(3), BootId::new(1));
+    let origin = Origin { node: id, incarnation, boot, sequence: 1, watermark: 1 };
+    log.apply(&origin, &Command::Announce(Box::default()));
     log.change(MemberChange::Demote { id }).unwrap();
-    log.promote(id);
+    let (version, demoted) = (log.members().version(), Vec::new());
+    log.change(MemberChange::MoveVotes { version, promoted: vec![id], demoted }).unwrap();
     assert!(log.members().get(id).unwrap().learner);
 }
 
 #[test]
 fn a_plain_restart_is_no_change() {
     let mut log = TestLog::new();
-    let announce = |address: &str| Command::Announce {
-        formats: FormatRange::SUPPORTED,
-        address: Some(address.into()),
-        version: "1".into(),
+    let announce = |address: &str| {
+        Command::Announce(Box::new(Announcement {
+            formats: FormatRange::SUPPORTED,
+            address: Some(address.into()),
+            version: "1".into(),
+            ..Announcement::default()
+        }))
     };
     log.propose(&announce("host:1"));
     let version = log.members().version();
@@ -343,11 +351,13 @@ fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> Memb
         3 => {
             MemberChange::Bind { id, incarnation: Incarnation::new(id.get()), name: String::new() }
         }
-        4 | 5 => MemberChange::Promote {
-            id,
-            is_automatic: kind == 4,
-            evicts: (kind == 4).then_some(THREE),
+        4 if text % 2 == 0 => MemberChange::MarkStandby { id },
+        4 => MemberChange::MoveVotes {
+            version: members.version(),
+            promoted: Vec::new(),
+            demoted: vec![id],
         },
+        5 => MemberChange::Promote { id },
         6 => MemberChange::Demote { id },
         7 => MemberChange::Remove { id },
         8 => MemberChange::Move { id, address },
@@ -384,7 +394,7 @@ proptest! {
             prop_assert!(after.view() == before.view() || after.version() > before.version());
             prop_assert!(!log.machine.conf().voters.is_empty() && after.is_open());
             if matches!(change, MemberChange::Evict { .. }) {
-                prop_assert!(after.voter_count() >= before.voter_count().min(before.min_voters()));
+                prop_assert_eq!(after.voter_count(), before.voter_count());
             }
             left.extend(before.iter().map(|it| it.id).filter(|id| after.get(*id).is_none()));
             prop_assert!(left.iter().all(|id| after.is_removed(*id) && after.get(*id).is_none()));

@@ -358,11 +358,12 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> MachineScriptRe
         }
         "announce" => {
             let address = args.next_pos().map(ToOwned::to_owned);
-            Ok(Command::Announce {
+            Ok(Command::Announce(Box::new(Announcement {
                 formats: FormatRange::SUPPORTED,
                 address,
                 version: "1".to_owned(),
-            })
+                ..Announcement::default()
+            })))
         }
         "remove" => {
             let id = NodeId::new(args.next_pos().ok_or("remove needs a member")?.parse()?);

@@ -15,10 +15,10 @@ use super::input::CaseReader;
 use super::members::{VOTERS, genesis};
 use super::store::{NESTED, RevisionWindow, StepDecoder};
 use quorate::internals::{
-    BootId, COMMAND_HEADER_BYTES, ClaimTag, ClientStamp, Command, ConfState, EnqueueCommand, Entry,
-    EntryKind, InviteCommand, MAX_CHANGES, MAX_TTL_MS, MachineLimits, MemberChange,
-    MemberRejection, Origin, RangeSet, Restriction, StateMachine, TakeCommand, UnclaimCommand,
-    decode_proposal, decode_request, set_origin,
+    Announcement, BootId, COMMAND_HEADER_BYTES, ClaimTag, ClientStamp, Command, ConfState,
+    EnqueueCommand, Entry, EntryKind, InviteCommand, MAX_CHANGES, MAX_TTL_MS, MachineLimits,
+    MemberChange, MemberRejection, Origin, RangeSet, Restriction, StateMachine, TakeCommand,
+    UnclaimCommand, decode_proposal, decode_request, set_origin,
 };
 use quorate::{FormatRange, Incarnation, Index, NodeId, Revision};
 
@@ -318,11 +318,12 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
             MemberChange::Invite(InviteCommand { name, address, replaces, stays_learner, joining })
         }
         2 => MemberChange::Bind { id, incarnation: Incarnation::new(input.number()), name },
-        3 => MemberChange::Promote {
-            id,
-            is_automatic: flag,
-            evicts: flag.then(|| NodeId::new(index.get() % 4)),
-        },
+        3 if flag => {
+            let other = NodeId::new(input.number() % 4);
+            MemberChange::MoveVotes { version: index, promoted: vec![id], demoted: vec![other] }
+        }
+        3 => MemberChange::Promote { id },
+        4 if flag => MemberChange::MarkStandby { id },
         4 => MemberChange::Demote { id },
         5 => MemberChange::Remove { id },
         6 => MemberChange::Expire { id, invited_at: index },
@@ -339,11 +340,12 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
         13 => MemberChange::Leave { id },
         14 => MemberChange::SetVoters { count: 1 + input.below(32) },
         _ => {
-            return Command::Announce {
+            return Command::Announce(Box::new(Announcement {
                 formats: FormatRange::SUPPORTED,
                 address: flag.then_some(address),
                 version: name,
-            };
+                ..Announcement::default()
+            }));
         }
     };
     Command::ChangeMembers(Box::new(change))

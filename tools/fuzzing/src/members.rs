@@ -47,7 +47,7 @@ pub(super) fn genesis() -> Genesis {
         cluster: CLUSTER,
         members,
         metadata,
-        min_voters: VOTERS.len(),
+        target_voters: VOTERS.len(),
         secret: 1,
     }
 }

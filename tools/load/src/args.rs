@@ -27,10 +27,13 @@ pub(crate) struct LoadOptions {
     /// The workloads to run. All lists are separated by commas
     #[arg(required = true, value_delimiter = ',')]
     pub(crate) workloads: Vec<String>,
-    /// The number of members: 1, 3 or 5
+    /// The number of members, including the standbys
     #[arg(long, default_value_t = 1)]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub(crate) members: usize,
+    /// How many of the members are standbys
+    #[arg(long, default_value_t = 0)]
+    pub(crate) standbys: usize,
     /// How the members are connected. The workloads run with each kind of network in turn
     #[arg(long = "network", value_delimiter = ',', default_value = "local")]
     pub(crate) networks: Vec<NetworkKind>,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use quorate::members::MemberRole;
 use quorate::members::{MemberInfo, Members};
 use quorate::{Config, LocalNetwork, Node, NodeId, Store};
 
@@ -64,7 +65,7 @@ pub(crate) struct LoadCluster {
 }
 
 impl LoadCluster {
-    /// Deletes old data, opens the members and waits until all of them are voters.
+    /// Deletes old data, opens the members and waits until all of them are ready.
     pub(crate) fn open(options: &LoadOptions) -> BoxResult<Self> {
         let dir = cluster_dir(options);
         match fs::remove_dir_all(&dir) {
@@ -97,17 +98,20 @@ impl LoadCluster {
             cluster.members.push(LoadMember { name, address, config });
         }
         cluster.start()?;
-        cluster.wait_for_voters()?;
+        cluster.wait_for_members()?;
         Ok(cluster)
     }
 
-    /// Waits until every member, in any process, is a voter and has announced its boot.
-    fn wait_for_voters(&self) -> BoxResult<()> {
-        let is_voter = |member: &&MemberInfo| member.has_final_role && member.version.is_some();
+    /// Waits until every member, in any process, has its role and has announced its boot.
+    fn wait_for_members(&self) -> BoxResult<()> {
+        let has_joined = |member: &&MemberInfo| {
+            (member.has_final_role || member.role == MemberRole::Standby)
+                && member.version.is_some()
+        };
         for node in &self.nodes {
             let changes = node.members().watch();
             let next = || changes.next().wait_timeout(ELECTION_TIMEOUT);
-            while next()?.members.iter().filter(is_voter).count() < self.members() {}
+            while next()?.members.iter().filter(has_joined).count() < self.members() {}
             node.wait_ready(ELECTION_TIMEOUT).wait()?;
         }
         Ok(())
@@ -150,8 +154,10 @@ impl LoadCluster {
             None => members.invite(&name, &address),
         };
         invited.wait()?;
+        let voters = self.members() - self.options.standbys + usize::from(replaces.is_none());
+        members.set_voters(voters).wait()?;
         let seeds = self.members.iter().map(|member| &member.address);
-        let config = self.config(&name).address(&address).seeds(seeds).voters(self.options.members);
+        let config = self.config(&name).address(&address).seeds(seeds);
         let member = LoadMember { name, address, config };
         self.nodes.push(self.network.open(&member)?);
         self.members.push(member);
@@ -345,6 +351,7 @@ pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
     let config = Config::new(name, cluster_dir(options).join(name))
         .heartbeat_interval(options.heartbeat)
         .election_timeout(options.election)
+        .voters(options.members.saturating_sub(options.standbys))
         .promotion_delay(Duration::ZERO);
     options.with_storage_settings(config)
 }
@@ -352,5 +359,5 @@ pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
 /// Configures a member to found a cluster of `founders`, which are pairs of name and address.
 pub(crate) fn with_founders(config: Config, founders: &[(String, String)]) -> Config {
     let seeds = founders.iter().map(|(_, address)| address);
-    config.seeds(seeds).voters(founders.len()).found_if_all_empty(true)
+    config.seeds(seeds).found_if_all_empty(true)
 }

@@ -61,6 +61,8 @@ pub(crate) fn own_command(options: &LoadOptions, workload: &str) -> BoxResult<Co
         .arg(workload)
         .args(["--heartbeat-ms", &options.heartbeat.as_millis().to_string()])
         .args(["--election-ms", &options.election.as_millis().to_string()])
+        .args(["--members", &options.members.to_string()])
+        .args(["--standbys", &options.standbys.to_string()])
         .arg("--dir")
         .arg(&options.dir);
     if let Some(count) = options.snapshot_count {

@@ -132,8 +132,8 @@ impl AnnouncedFormats {
         command: &Command,
         response: &CommandResponse,
     ) -> CheckOutcome {
-        if let (Command::Announce { formats, .. }, CommandResponse::Announced) = (command, response)
-        {
+        if let (Command::Announce(announced), CommandResponse::Announced) = (command, response) {
+            let formats = &announced.formats;
             self.0.insert(from, *formats);
         }
         let format = machine.format();

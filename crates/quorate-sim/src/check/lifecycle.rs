@@ -153,7 +153,7 @@ impl LifecycleChecker {
 }
 
 impl ObservedCluster {
-    /// Checks that the cluster opens with a majority of `min_voters`, and before its first write.
+    /// Checks that the cluster opens with a majority of its voters, and before its first write.
     fn check_opening(&mut self, core: &NodeCore) -> CheckOutcome {
         if self.is_open {
             return Ok(());
@@ -163,11 +163,11 @@ impl ObservedCluster {
         if *self.first_revision.get_or_insert(revision) != revision {
             return Err("invariant 10: a write is applied before the cluster opens".to_owned());
         }
-        let min_voters = machine.members().min_voters();
+        let target_voters = machine.members().target_voters();
         self.is_open = is_open(core);
-        if self.is_open && voters <= min_voters / 2 {
+        if self.is_open && voters <= target_voters / 2 {
             return Err(format!(
-                "invariant 10: the cluster opens with {voters} of {min_voters} voters"
+                "invariant 10: the cluster opens with {voters} of {target_voters} voters"
             ));
         }
         Ok(())

@@ -15,7 +15,7 @@
 //!    elected again after the proposal, it steps down when it applies the change.
 //! 9. A member's address changes only after the member has run there with its data directory.
 //! 10. A node founds a cluster only if `found` is called, or if `found_if_all_empty` is set and all
-//!     seeds have answered that they are empty. The cluster opens with a majority of its minimum
+//!     seeds have answered that they are empty. The cluster opens with a majority of its target
 //!     number of voters, and applies no write until then. After it has opened, no member leaves it
 //!     for another cluster (`lifecycle.rs`).
 //! 11. A member that has lost its data never takes part with its old id again. A member with intact
@@ -26,11 +26,17 @@
 //! 14. A node sets its files aside only after a committed entry has given it a new id. The node
 //!     never deletes its old state, and a directory with data never counts as empty
 //!     (`lifecycle.rs`).
-//! 15. Only the autopilot removes an unresponsive member, and such a removal never takes the number
-//!     of voters below the minimum.
-//! 16. A ready member counts toward the quorum, unless it is meant to stay a learner. So stopping a
-//!     member while all others are ready keeps the quorum (`selftest/operator/autopilot.rs`).
-//! 17. If a quorum keeps its disks, every replica eventually becomes a voter (`selftest/run.rs`).
+//! 15. Only the autopilot removes an unresponsive member, and only one that does not vote.
+//! 16. A ready member counts toward the quorum, unless it is a standby or meant to stay a learner.
+//!     So stopping a member while all others are ready keeps the quorum
+//!     (`selftest/operator/autopilot.rs`).
+//! 17. If a quorum keeps its disks, every replica eventually becomes a voter or a standby
+//!     (`selftest/run.rs`).
+//! 18. In an open cluster, the autopilot moves the number of voters only toward its target, and to
+//!     no even number below it. A member that is closing or set never to vote gets no vote.
+//! 19. Without faults, members that close leave no vote behind if standbys can take them
+//!     (`selftest/operator/deployments.rs`).
+//! 20. A node that is not ready has an obstacle.
 
 mod changes;
 
@@ -78,6 +84,7 @@ struct ObservedNode {
     last: LogPosition,
     /// The version of the node's view at the last check.
     believed: Option<Index>,
+    iterations: u64,
 }
 
 impl MembersChecker {
@@ -95,6 +102,11 @@ impl MembersChecker {
         let is_new = std::mem::replace(&mut observed.checked, current) != current;
         let last = core.inspect().map(|view| view.last()).unwrap_or_default();
         let last = std::mem::replace(&mut observed.last, last);
+        observed.iterations += 1;
+        // The status is too slow for each iteration of a busy member.
+        if is_new || observed.iterations.is_multiple_of(if core.has_leader() { 16 } else { 4 }) {
+            check_obstacle(core)?;
+        }
         if is_new && !members.is_empty() {
             self.check_member_list(core)?;
             check_readiness(core)?;
@@ -128,6 +140,7 @@ impl MembersChecker {
         }
         if *members != self.members {
             self.check_addresses(members)?;
+            check_candidates(members)?;
             let missing = self.members.iter().filter(|member| members.get(member.id).is_none());
             self.removed.extend(missing.map(|member| (member.id, self.applied)));
             self.members.clone_from(members);
@@ -211,7 +224,8 @@ impl MembersChecker {
 /// Checks that a node in its own member list is ready only if it counts toward the quorum.
 fn check_readiness(core: &NodeCore) -> CheckOutcome {
     let (id, machine) = (core.address().node, core.machine());
-    let Some(own) = machine.members().get(id).filter(|own| !own.stays_learner) else {
+    let Some(own) = machine.members().get(id).filter(|own| !own.stays_learner && !own.is_standby)
+    else {
         return Ok(());
     };
     let conf = machine.conf();
@@ -224,12 +238,31 @@ fn check_readiness(core: &NodeCore) -> CheckOutcome {
     Ok(())
 }
 
+/// Checks the learners that a request has chosen, unless the list has changed since.
+fn check_candidates(members: &Membership) -> CheckOutcome {
+    let fresh = members.pending().filter(|pending| pending.requested_at > members.version());
+    let promoted = fresh.into_iter().flat_map(|pending| pending.change.promoted());
+    let mut chosen = promoted.filter_map(|id| members.get(*id));
+    match chosen.find(|it| it.candidacy.never_votes || it.candidacy.is_closing) {
+        Some(member) => Err(format!("invariant 18: the leader gives a vote to {member:?}")),
+        None => Ok(()),
+    }
+}
+
+fn check_obstacle(core: &NodeCore) -> CheckOutcome {
+    let status = core.status();
+    if !status.is_ready && status.obstacle.is_none() {
+        return Err(format!("invariant 20: a node is not ready, but has no obstacle: {status:?}"));
+    }
+    Ok(())
+}
+
 fn concerns_members(entry: &Entry) -> bool {
     entry.kind == EntryKind::ConfChange
         || decode_command(entry.data.clone()).is_ok_and(|(_, command)| {
             matches!(
                 command,
-                Command::Announce { .. } | Command::ChangeMembers(_) | Command::FinishChange { .. }
+                Command::Announce(_) | Command::ChangeMembers(_) | Command::FinishChange { .. }
             )
         })
 }

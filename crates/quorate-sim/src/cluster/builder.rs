@@ -199,7 +199,7 @@ fn prepare_directories(world: &World) -> Result<()> {
         cluster: ClusterId::new(rng.number() | 1),
         members: members.collect(),
         metadata: SnapshotMetadata { index: Index::new(GENESIS_INDEX), term: Term::new(1), conf },
-        min_voters: world.nodes[0].settings.voters,
+        target_voters: world.nodes[0].settings.voters,
         secret: rng.number(),
     };
     for (identity, node) in identities.zip(&world.nodes) {

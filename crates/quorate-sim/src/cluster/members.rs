@@ -80,6 +80,13 @@ impl Cluster {
         self.shared.world.lock().join(name, address)
     }
 
+    /// Closes a member like [`Node::close`](quorate::Node::close), and switches its machine off.
+    pub async fn close(self, member: impl AsRef<str>, timeout: Duration) -> Result<()> {
+        let successor = self.with_machine(member.as_ref(), |node| node.core()?.successor())?;
+        quorate::internals::drain(self.backend(member.as_ref())?, successor, timeout).await;
+        self.switch_off(member.as_ref())
+    }
+
     /// Removes a member like [`Node::leave`](quorate::Node::leave), and switches its machine off.
     ///
     /// The machine is switched off even if the removal fails.

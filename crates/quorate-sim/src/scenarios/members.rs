@@ -9,6 +9,7 @@ mod healing;
 mod history;
 mod known_bugs;
 mod snapshots;
+mod standbys;
 mod strangers;
 mod upgrades;
 
@@ -108,9 +109,11 @@ impl MemberScenario {
         self.wait_until(|| self.satisfies(name, |core| core.inspector().is_member()));
     }
 
-    /// Invites a member and starts it.
+    /// Invites a member as an additional voter, and starts it.
     fn invite(&self, through: &str, name: &str) {
         self.finish(self.at(through).invite(name, name)).unwrap();
+        let members = self.list(through).members.len();
+        self.finish(self.at(through).set_voters(members)).unwrap();
         self.start_empty(name);
     }
 
@@ -142,6 +145,19 @@ impl MemberScenario {
                 && core.status().state == MemberState::Active
         };
         self.wait_until(|| self.satisfies(name, is_voter));
+    }
+
+    /// Starts replicas with empty disks at the same time, and waits until they are ready.
+    #[track_caller]
+    fn start_replicas(&self, names: &str) {
+        names.split(' ').for_each(|name| self.join(name, name).unwrap());
+        self.await_ready(names);
+    }
+
+    #[track_caller]
+    fn await_ready(&self, names: &str) {
+        let is_ready = |name| self.satisfies(name, |core| core.status().is_ready);
+        self.wait_until(|| names.split(' ').all(is_ready));
     }
 
     fn remove(&self, through: &str, name: &str) {

@@ -1,12 +1,14 @@
 //! The operator of a run: a task that changes the machines at random, and destroys their data.
 //!
 //! If the autopilot is on, the operator causes only physical events, such as moving or wiping a
-//! machine (`autopilot.rs`). Otherwise, it also calls the membership API. The operator runs while
+//! machine (`autopilot.rs`), or a deployment (`deployments.rs`).
+//! Otherwise, it also calls the membership API. The operator runs while
 //! faults occur, so any call can be refused or have an unknown outcome. The operator therefore
 //! relies only on the member list: `repair.rs` finishes each change that the list shows as
 //! incomplete.
 
 mod autopilot;
+mod deployments;
 mod disks;
 mod repair;
 
@@ -91,6 +93,7 @@ impl Operator {
         }
         self.repair().await;
         if self.plan.has_autopilot {
+            self.deploy_without_faults().await;
             self.keep_all_voters().await;
         }
         *self.activity.lock() = None;

@@ -487,7 +487,7 @@ fn check_recovery(
     }
     if !cluster.run_until(bound, |it| find_joining(it).is_none())? {
         let name = find_joining(cluster).unwrap_or_default();
-        cluster.fail(format!("invariant 17: {name} does not vote {bound:?} after the last fault"));
+        cluster.fail(format!("invariant 17: {name} has no role {bound:?} after the last fault"));
     }
     for name in cluster.names().into_iter().filter(|name| !refuses(name)) {
         let Ok(store) = cluster.store(&name) else {

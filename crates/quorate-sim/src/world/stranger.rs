@@ -94,6 +94,7 @@ impl Stranger {
             &imitated.name
         };
         let report = NodeReport {
+            never_votes: false,
             token: TOKEN.to_owned(),
             is_empty: rng.chance(500_000),
             is_healing: rng.chance(200_000),
@@ -143,7 +144,7 @@ impl Stranger {
             sender,
             view: Some(forged_view(&mut self.rng, victim.inspector().known_view(), entry)),
             refusal: None,
-            removal_proofs: vec![self.rng.number()],
+            proofs: vec![self.rng.number()],
         };
         self.searches[1] += 1;
         Some((contact, SearchMessage::Answer(answer)))
@@ -152,7 +153,14 @@ impl Stranger {
 
 fn view_entry(id: NodeId, incarnation: Incarnation) -> ViewMember {
     let (name, address) = (STRANGER_NAME.to_owned(), STRANGER_NAME.to_owned());
-    ViewMember { id, name, address, incarnation: Some(incarnation), is_voter: true }
+    ViewMember {
+        id,
+        name,
+        address,
+        incarnation: Some(incarnation),
+        is_voter: true,
+        has_predecessor: false,
+    }
 }
 
 /// Returns a view that claims to be newer than `known`, but lacks the newest secret of `known`.

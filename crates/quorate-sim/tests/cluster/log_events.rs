@@ -103,6 +103,7 @@ fn a_lost_member_is_reported_once_and_receives_a_snapshot() {
         ("INFO saved a snapshot", 2),
         ("INFO a member no longer responds to the leader", 1),
         ("WARN the cluster has no leader, so writes have to wait", 1),
+        ("WARN this node cannot serve requests", 1),
         ("INFO a member responds to the leader again", 1),
         ("INFO sent a snapshot to another member", 1),
         ("INFO installed a snapshot from the leader", 1),

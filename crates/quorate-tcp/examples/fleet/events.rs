@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 
 use super::workload::{FleetWorkload, MEMBERS};
+use super::{copies, deployments};
 
 /// The event that can only be the first one of a cluster.
 pub(crate) const LATE: &str = "late";
 
 /// The other events, with their names.
-pub(crate) const EVENTS: [(&str, FleetEvent); 9] = [
-    ("scale", FleetRound::scale),
+pub(crate) const EVENTS: [(&str, FleetEvent); 19] = [
     ("empty-disk", |round| round.restart_one("empty disk", Loss::Disk)),
     ("new-address", |round| round.restart_one("new address", Loss::Address)),
     ("both", |round| round.restart_one("empty disk and new address", Loss::Both)),
@@ -22,6 +22,17 @@ pub(crate) const EVENTS: [(&str, FleetEvent); 9] = [
     ("new-name", FleetRound::replace_with_new_name),
     ("flipped-bit", FleetRound::flip_bit),
     ("rolling-update", FleetRound::update_without_volumes),
+    ("scale", deployments::scale),
+    ("blue-green", deployments::blue_green),
+    ("rollback", deployments::roll_back),
+    ("surge", deployments::surge),
+    ("all-close", deployments::close_all),
+    ("no-volumes", deployments::lose_extra_replicas),
+    ("grow", deployments::grow_from_one),
+    ("dead-joiners", deployments::lose_joiners),
+    ("zone", deployments::lose_zone),
+    ("copy", copies::supersede_host),
+    ("all-copied", copies::start_copies),
 ];
 
 pub(crate) const TABLE_HEAD: &str =
@@ -36,8 +47,8 @@ type FleetEvent = fn(&mut FleetRound);
 
 /// The life of one cluster.
 pub(crate) struct FleetRound {
-    cluster: FleetWorkload,
-    rng: Rng,
+    pub(crate) cluster: FleetWorkload,
+    pub(crate) rng: Rng,
     /// The start of the current event, and the Raft term before it.
     began: (Instant, u64),
 }
@@ -78,17 +89,6 @@ impl FleetRound {
         self.cluster.summary()
     }
 
-    fn scale(&mut self) {
-        self.begin();
-        self.add_replica();
-        self.add_replica();
-        self.finish("3 to 5", "-");
-
-        let (victims, hits) = self.begin_with_victims::<2>();
-        victims.into_iter().for_each(|victim| self.cluster.stop(victim));
-        self.finish("5 to 3 (removal)", hits);
-    }
-
     fn restart_one(&mut self, event: &str, loss: Loss) {
         let ([victim], hits) = self.begin_with_victims();
         let [address] = self.choose_free_addresses();
@@ -121,7 +121,7 @@ impl FleetRound {
         let ([victim], hits) = self.begin_with_victims();
         self.cluster.kill(&[victim]);
         self.add_replica();
-        self.finish("another name (removal)", hits);
+        self.finish("another name", hits);
     }
 
     fn flip_bit(&mut self) {
@@ -135,6 +135,7 @@ impl FleetRound {
         let mut files = fs::read_dir(log_dir).expect("cannot list a log").map(Result::unwrap);
         let is_kept = files.any(|file| file.file_name().to_string_lossy().contains(".wal.aside-"));
         assert!(is_kept, "the damaged log was not set aside");
+        self.replace_healed(victim);
     }
 
     /// Replaces one replica after the other. Each step waits only until the new one is ready.
@@ -143,7 +144,7 @@ impl FleetRound {
         let mut steps = Vec::new();
         for victim in victims {
             let (began, [address]) = (Instant::now(), self.choose_free_addresses());
-            self.cluster.stop(victim);
+            self.cluster.stop(&[victim]);
             self.cluster.delete_disk(victim);
             self.cluster.machines[victim].address = address;
             self.cluster.restart(&[victim]);
@@ -155,7 +156,7 @@ impl FleetRound {
     }
 
     /// Waits for some writes, and starts the measurement of an event.
-    fn begin(&mut self) {
+    pub(crate) fn begin(&mut self) {
         self.cluster.run_until_acknowledged(WRITES_PER_EVENT);
         let term = self.cluster.find_term();
         // The checks after the last event have delayed writes too.
@@ -165,7 +166,9 @@ impl FleetRound {
     }
 
     /// Like `begin`, but also chooses replicas, and returns whether the leader is among them.
-    fn begin_with_victims<const COUNT: usize>(&mut self) -> ([usize; COUNT], &'static str) {
+    pub(crate) fn begin_with_victims<const COUNT: usize>(
+        &mut self,
+    ) -> ([usize; COUNT], &'static str) {
         let (leader, mut victims) = (self.cluster.find_leader(), self.cluster.running());
         victims.retain(|it| *it != leader);
         self.rng.shuffle(&mut victims);
@@ -180,7 +183,7 @@ impl FleetRound {
     }
 
     /// Waits for full health, checks all writes on one replica, and prints a row of the table.
-    fn finish(&mut self, event: &str, hits: &str) {
+    pub(crate) fn finish(&mut self, event: &str, hits: &str) {
         self.cluster.wait_for_health();
         let (time, pause) = (self.began.0.elapsed(), self.cluster.longest_pause);
         let (seconds, pause_ms) = (time.as_secs_f64(), pause.as_millis());
@@ -190,6 +193,13 @@ impl FleetRound {
         println!(
             "{event:32}  {hits:8}  {seconds:11.1} s  {pause_ms:10} ms  {terms:5}  {checked:7}"
         );
+    }
+
+    /// Replaces a replica that has healed, because a second fault within an hour would halt it.
+    pub(crate) fn replace_healed(&mut self, healed: usize) {
+        self.add_replica();
+        self.cluster.wait_for_health();
+        self.cluster.stop(&[healed]);
     }
 
     fn add_replica(&mut self) {
@@ -205,7 +215,7 @@ impl FleetRound {
         self.cluster.restart(&members);
     }
 
-    fn choose_free_addresses<const COUNT: usize>(&mut self) -> [String; COUNT] {
+    pub(crate) fn choose_free_addresses<const COUNT: usize>(&mut self) -> [String; COUNT] {
         let mut free = self.cluster.free_addresses();
         self.rng.shuffle(&mut free);
         std::array::from_fn(|it| free[it].clone())

@@ -17,7 +17,7 @@ fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() 
     cluster.finish_writes();
     // The third has applied all writes when it goes down, so its backup must contain them.
     cluster.check_everything_at(2);
-    cluster.stop(2);
+    cluster.stop(&[2]);
 
     cluster.kill(&[0, 1]);
     [0, 1].into_iter().for_each(|member| cluster.delete_disk(member));

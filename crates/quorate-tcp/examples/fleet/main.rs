@@ -12,13 +12,25 @@
 //! | event | what happens |
 //! |---|---|
 //! | `late` | the third replica starts after the other two have accepted writes |
-//! | `scale` | two replicas are added, and later any two stop for good |
 //! | `empty-disk`, `new-address`, `both` | a replica is killed, and returns in this state |
 //! | `all-move` | all replicas are killed, and return on new addresses |
 //! | `swap` | two replicas are killed, and each returns on the address of the other |
 //! | `new-name` | a replica is killed for good, and one with another name starts |
 //! | `flipped-bit` | a replica is killed, and returns with a damaged log |
 //! | `rolling-update` | each replica stops and returns empty, once the previous one is ready |
+//! | `scale` * | six replicas start, and later any six close together |
+//! | `blue-green`, `rollback` * | three replicas start; the old or the new ones close together |
+//! | `surge` * | each replica closes once a new one is ready; then one restarts |
+//! | `no-volumes` * | three replicas that never vote crash, also after a rolling restart |
+//! | `grow` * | one member grows to three, and the first new replica is lost |
+//! | `all-close` | three voters and two standbys close together, and start again |
+//! | `dead-joiners` | two replicas die while they join; a voter dies, and a replacement starts |
+//! | `zone` | the zone with the first three of six replicas fails |
+//! | `copy` | a copy replaces a host that hangs; the host returns, and the copy goes |
+//! | `all-copied` | copies of all disks start on other hosts |
+//!
+//! In the events with a star, no write through a staying replica may fail, and no such replica may
+//! lose its session.
 //!
 //! The table shows for each event whether it hit the leader, the time to full health, the longest
 //! time without an acknowledged write through a running replica, the number of new Raft terms, and
@@ -43,6 +55,8 @@
 
 #[cfg(test)]
 mod binary;
+mod copies;
+mod deployments;
 mod events;
 #[cfg(test)]
 mod kill;
@@ -75,13 +89,11 @@ usage: fleet [OPTION]..
   --rounds N    the number of rounds, at least 1 (default: 1)
   --seed N      repeats the choices of a round, but not its timing
   --events A,B  runs only these events
-  --fast        shortens the timers, so that a round takes about 30 s instead of 2 minutes
+  --fast        shortens the timers, so that a round takes less time
   --logs DIR    keeps the logs of the replicas";
 
-/// All other settings have their defaults.
-const SETTINGS: &[&str] = &["remove_after=10000"];
 const FAST_SETTINGS: &[&str] =
-    &["heartbeat_interval=50", "election_timeout=400", "promotion_delay=200", "remove_after=3000"];
+    &["heartbeat_interval=50", "election_timeout=400", "promotion_delay=200"];
 /// The time between two writes to one replica, which keeps the store small.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -116,7 +128,7 @@ fn main() -> ExitCode {
 fn parse_options(args: Vec<String>) -> Option<FleetOptions> {
     let seed = RandomState::new().hash_one(()) >> 32;
     let mut options =
-        FleetOptions { rounds: 1, seed, events: event_names(), settings: SETTINGS, log_dir: None };
+        FleetOptions { rounds: 1, seed, events: event_names(), settings: &[], log_dir: None };
     let mut args = args.into_iter();
     while let Some(option) = args.next() {
         match option.as_str() {

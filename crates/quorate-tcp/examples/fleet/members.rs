@@ -1,6 +1,6 @@
 //! Compares the members of a cluster with its running replicas.
 
-use super::workload::FleetWorkload;
+use super::workload::{FleetWorkload, MEMBERS};
 
 /// A line of the response to the command `members`.
 #[derive(Clone, Debug)]
@@ -11,10 +11,16 @@ pub(crate) struct PrintedMember {
     pub(crate) role: String,
 }
 
+impl PrintedMember {
+    pub(crate) fn is_voter(&self) -> bool {
+        self.role == "voter" || self.role == "leader"
+    }
+}
+
 impl FleetWorkload {
     /// Waits for full health.
     ///
-    /// The members are then exactly the running replicas, as voters at their current addresses.
+    /// The running replicas are then members at their current addresses, and have all votes.
     /// Each replica is ready and acknowledges writes, and one of them leads the election.
     pub(crate) fn wait_for_health(&mut self) {
         for member in self.running() {
@@ -25,18 +31,22 @@ impl FleetWorkload {
         self.run_until_job_leader();
     }
 
-    /// Waits until all running replicas list each other as voters, and no other member.
+    /// Waits until all running replicas list each other as voters or standbys, and no other voter.
     ///
     /// Checks that a member has a new id if its data was deleted or damaged, and only then.
     pub(crate) fn wait_for_voters(&mut self) {
         for via in self.running() {
             let list = self.retry(|cluster| {
                 let list = cluster.list_members(via);
-                let is_done = cluster.are_running_voters(&list);
+                let is_done = cluster.has_running_voters(&list);
                 if is_done { Ok(list) } else { Err(format!("the expected voters: {list:#?}")) }
             });
-            for PrintedMember { name, id, .. } in list {
-                let machine = self.machines.iter_mut().find(|it| it.name == name).unwrap();
+            for member in self.running() {
+                let machine = &mut self.machines[member];
+                let is_own = |it: &&PrintedMember| {
+                    (&it.name, &it.address) == (&machine.member_name, &machine.address)
+                };
+                let PrintedMember { name, id, .. } = list.iter().find(is_own).unwrap().clone();
                 let (is_new, old) = (machine.id.as_ref() != Some(&id), &machine.id);
                 assert_eq!(is_new, machine.needs_new_id, "{name} has the id {id}, after {old:?}");
                 (machine.id, machine.needs_new_id) = (Some(id), false);
@@ -68,14 +78,17 @@ impl FleetWorkload {
         self.list(via, "members").iter().map(parse).collect()
     }
 
-    fn are_running_voters(&self, list: &[PrintedMember]) -> bool {
+    fn has_running_voters(&self, list: &[PrintedMember]) -> bool {
         let running = self.running();
-        let is_listed = |member: &usize| {
-            let machine = &self.machines[*member];
-            list.iter().any(|it| it.name == machine.name && it.address == machine.address)
+        let is_running = |listed: &&PrintedMember| {
+            let mut machines = running.iter().map(|it| &self.machines[*it]);
+            machines.any(|it| listed.name == it.member_name && listed.address == it.address)
         };
-        list.len() == running.len()
-            && running.iter().all(is_listed)
-            && list.iter().all(|it| it.role == "voter" || it.role == "leader")
+        let (up, down): (Vec<_>, Vec<_>) = list.iter().partition(is_running);
+        let voters = up.iter().filter(|it| it.is_voter()).count();
+        up.len() == running.len()
+            && voters == running.len().min(MEMBERS)
+            && up.iter().all(|it| it.is_voter() || it.role.starts_with("standby"))
+            && !down.iter().any(|it| it.is_voter())
     }
 }

@@ -21,6 +21,7 @@ fn the_prompt_changes_the_members() {
 
     cluster.kill(&[3]);
     cluster.run_command(2, "remove store-3");
+    assert_eq!(cluster.list_members(2).len(), MEMBERS);
     cluster.wait_for_voters();
     cluster.retry(|cluster| match cluster.find_leader() {
         1 => Ok(()),

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate_tcp::internals::{ProcessCluster, ProcessOutput, TestAuthority, reserve_port};
+use quorate_tcp::internals::{
+    ProcessCluster, ProcessOutput, ProcessSignal, TestAuthority, reserve_port,
+};
 
 use super::ledger::WriteLog;
 
@@ -20,8 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The longest time between two checks for writes that are due.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The number of addresses. Three replicas can all move, and five can run.
-const ADDRESSES: usize = 8;
+/// The number of addresses. Nine replicas can run.
+const ADDRESSES: usize = 9;
 
 /// The program of the replicas, and their load.
 pub(crate) struct WorkloadOptions {
@@ -65,6 +67,8 @@ pub(crate) struct FleetWorkload {
     last_write_at: Option<Instant>,
     /// The longest time without an acknowledged write, through a running replica or through all.
     pub(crate) longest_pause: Duration,
+    /// The errors of the writes through replicas that were not closing.
+    pub(crate) errors: Vec<String>,
     /// The token with which a leader of the election has written, by revision.
     jobs: BTreeMap<u64, u64>,
     /// Whether a running replica has written as the leader since the last one was stopped.
@@ -80,6 +84,12 @@ pub(crate) struct FleetWorkload {
 /// A replica, which may be running.
 pub(crate) struct Machine {
     pub(crate) name: String,
+    /// The name of its member. It differs from `name` only for the copy of another machine.
+    pub(crate) member_name: String,
+    /// The settings in addition to those of all replicas.
+    pub(crate) settings: Vec<String>,
+    /// Whether it receives no writes, and the cluster is healthy without it.
+    pub(crate) is_stray: bool,
     /// The address for the next start.
     pub(crate) address: String,
     /// The id that the member had when the cluster was last healthy.
@@ -109,6 +119,7 @@ impl FleetWorkload {
             is_writing: true,
             last_write_at: None,
             longest_pause: Duration::ZERO,
+            errors: Vec::new(),
             jobs: BTreeMap::new(),
             has_job_leader: false,
             items: Vec::new(),
@@ -128,11 +139,26 @@ impl FleetWorkload {
 
     /// Starts a replica with a new name, and returns its position.
     pub(crate) fn add(&mut self, address: String) -> usize {
+        let member = self.prepare(address);
+        self.restart(&[member]);
+        member
+    }
+
+    /// Like [`add`](Self::add), but does not start the replica.
+    pub(crate) fn prepare(&mut self, address: String) -> usize {
         let member = self.machines.len();
         let name = format!("store-{member}");
         self.authority.issue(&name, 2090);
-        self.machines.push(Machine { name, address, id: None, needs_new_id: true, running: None });
-        self.restart(&[member]);
+        self.machines.push(Machine {
+            member_name: name.clone(),
+            settings: Vec::new(),
+            is_stray: false,
+            name,
+            address,
+            id: None,
+            needs_new_id: true,
+            running: None,
+        });
         member
     }
 
@@ -162,11 +188,19 @@ impl FleetWorkload {
         }
     }
 
-    /// Lets a replica close its node, and waits until its process has ended.
-    pub(crate) fn stop(&mut self, member: usize) {
-        self.processes.process(&self.machines[member].name).close_input();
-        self.run_until("the end of a replica", |it| it.machines[member].running.is_none());
+    /// Lets replicas close their nodes together, and waits for the ends of their processes.
+    pub(crate) fn stop(&mut self, members: &[usize]) {
+        for &member in members {
+            self.processes.process(&self.machines[member].name).close_input();
+        }
+        self.run_until("the end of replicas", |cluster| {
+            members.iter().all(|it| cluster.machines[*it].running.is_none())
+        });
         self.has_job_leader = false;
+    }
+
+    pub(crate) fn signal(&mut self, member: usize, signal: ProcessSignal) {
+        self.processes.process(&self.machines[member].name).signal(signal);
     }
 
     /// Deletes the data directory of a replica that is not running.
@@ -194,8 +228,8 @@ impl FleetWorkload {
     pub(crate) fn run_until_all_write(&mut self) {
         let since = Some(Instant::now());
         self.run_until("a write through each replica", |cluster| {
-            let mut running = cluster.machines.iter().filter_map(|it| it.running.as_ref());
-            running.all(|it| it.last_write_at > since)
+            let machines = cluster.machines.iter().filter(|it| !it.is_stray);
+            machines.filter_map(|it| it.running.as_ref()).all(|it| it.last_write_at > since)
         });
     }
 
@@ -298,16 +332,21 @@ impl FleetWorkload {
         }
     }
 
-    /// Returns the positions of the replicas that are running.
+    /// Returns the positions of the replicas that are running, and are not stray.
     pub(crate) fn running(&self) -> Vec<usize> {
-        (0..self.machines.len()).filter(|it| self.machines[*it].running.is_some()).collect()
+        let is_running = |machine: &Machine| machine.running.is_some() && !machine.is_stray;
+        (0..self.machines.len()).filter(|it| is_running(&self.machines[*it])).collect()
     }
 
     /// Returns the addresses at which no replica is running.
     pub(crate) fn free_addresses(&self) -> Vec<String> {
-        let used: Vec<_> =
-            self.running().into_iter().map(|it| &self.machines[it].address).collect();
+        let running = self.machines.iter().filter(|it| it.running.is_some());
+        let used: Vec<_> = running.map(|it| &it.address).collect();
         self.addresses.iter().filter(|address| !used.contains(address)).cloned().collect()
+    }
+
+    pub(crate) fn process_number(&self, member: usize) -> u64 {
+        self.machines[member].running.as_ref().expect("the replica is running").process_number
     }
 
     pub(crate) fn data_dir(&self, member: usize) -> PathBuf {
@@ -315,7 +354,6 @@ impl FleetWorkload {
     }
 
     /// Returns what all processes of a replica have logged.
-    #[cfg(test)]
     pub(crate) fn log(&mut self, member: usize) -> String {
         self.processes.log(&self.machines[member].name)
     }
@@ -340,7 +378,7 @@ impl FleetWorkload {
     /// Sends the writes that are due, and handles an event if one arrives soon.
     fn step(&mut self, until: Instant) {
         let now = Instant::now();
-        for Machine { name, running, .. } in &mut self.machines {
+        for Machine { name, running, .. } in self.machines.iter_mut().filter(|it| !it.is_stray) {
             let Some(replica) = running.as_mut().filter(|it| self.is_writing && it.is_open) else {
                 continue;
             };
@@ -384,6 +422,12 @@ impl FleetWorkload {
         let replica = replica.filter(|it| it.process_number == output.process_number);
         if let Some(write) = command.strip_prefix("put w/") {
             self.ledger.record_response(write.parse().expect("invalid write number"), response);
+            if is_error(response)
+                && replica.is_some()
+                && !self.processes.process(&output.name).is_input_closed()
+            {
+                self.errors.push(format!("{}: {response}", output.name));
+            }
             let own = replica.map(|replica| {
                 replica.pending_writes -= 1;
                 &mut replica.last_write_at
@@ -408,12 +452,13 @@ impl FleetWorkload {
 
     /// Returns the command of a replica.
     fn command(&self, member: usize) -> Command {
-        let Machine { name, address, .. } = &self.machines[member];
+        let Machine { member_name, address, settings, .. } = &self.machines[member];
         let mut command = Command::new(&self.options.binary);
         command
-            .arg(name)
+            .arg(member_name)
             .args((self.options.arguments)(address, &self.addresses))
             .args(self.options.settings)
+            .args(settings)
             .env("TLS_DIR", self.authority.dir());
         command
     }

@@ -63,7 +63,7 @@ impl SingleMember {
             cluster,
             members,
             metadata: metadata.clone(),
-            min_voters: 1,
+            target_voters: 1,
             secret: 1,
         };
         let mut settings = ReplicaSettings {

@@ -19,6 +19,7 @@ fn largest_probe() -> Probe {
     let (cluster, id) = (ClusterId::new(u64::MAX), NodeId::new(u64::MAX));
     let incarnation = Incarnation::new(u64::MAX);
     let sender = NodeReport {
+        never_votes: true,
         token: "t".repeat(MAX_NAME_BYTES),
         is_empty: true,
         is_healing: true,
@@ -40,6 +41,7 @@ fn largest_acceptance() -> Answer {
         address: "a".repeat(MAX_ADDRESS_BYTES),
         incarnation: Some(Incarnation::new(u64::MAX)),
         is_voter: true,
+        has_predecessor: false,
     };
     let view = ClusterView {
         version: Index::new(u64::MAX),
@@ -51,11 +53,11 @@ fn largest_acceptance() -> Answer {
 }
 
 fn largest_refusal() -> Answer {
-    let removal_proofs = vec![u64::MAX; MAX_SECRETS];
+    let proofs = vec![u64::MAX; MAX_SECRETS];
     Answer {
         view: None,
         refusal: Some("r".repeat(MAX_REASON_BYTES)),
-        removal_proofs,
+        proofs,
         ..largest_acceptance()
     }
 }
@@ -178,6 +180,7 @@ fn an_invalid_body_is_rejected() {
 fn probes_and_answers_match_their_fixture() {
     let (cluster, id, incarnation) = (ClusterId::new(2), NodeId::new(3), Incarnation::new(4));
     let report = |is_empty, is_healing| NodeReport {
+        never_votes: true,
         token: "token".into(),
         is_empty,
         is_healing,
@@ -201,7 +204,7 @@ fn probes_and_answers_match_their_fixture() {
         sender: report(false, true),
         view: Some(ClusterView { version: Index::new(7), secrets: vec![8], members: vec![member] }),
         refusal: Some("no".into()),
-        removal_proofs: vec![removal_proof(8, id, false), removal_proof(8, id, true)],
+        proofs: vec![removal_proof(8, id, false), removal_proof(8, id, true)],
     };
     let messages = [SearchMessage::Probe(probe), SearchMessage::Answer(answer)];
     assert_fixture("search-messages", messages.iter().map(SearchMessage::seal));

@@ -23,16 +23,16 @@ impl TestLog {
 
 /// BST-20.
 #[test]
-fn a_cluster_opens_with_a_majority_of_its_minimum_and_never_closes() {
-    for (min_voters, majority) in [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)] {
-        let mut log = TestLog::with_voters(1, min_voters);
+fn a_cluster_opens_with_a_majority_of_its_voters_and_never_closes() {
+    for (target_voters, majority) in [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)] {
+        let mut log = TestLog::with_voters(1, target_voters);
         for id in 2..=majority {
             let id = log.join(&format!("n{id}"), id, None).unwrap();
             assert!(!log.members().is_open(), "a learner does not count");
             assert!(!log.restored().members().is_open());
             log.promote(id);
         }
-        assert!(log.members().is_open(), "{majority} of {min_voters}");
+        assert!(log.members().is_open(), "{majority} of {target_voters}");
         for id in (2..=majority).map(NodeId::new) {
             log.change(MemberChange::Remove { id }).unwrap();
         }
@@ -50,43 +50,64 @@ fn the_list_of_a_member_without_a_state_is_not_open() {
 
 /// MEM-42.
 #[test]
-fn a_new_minimum_is_a_change_and_can_open_the_cluster() {
+fn a_new_number_of_voters_is_a_change_and_can_open_the_cluster() {
     let mut log = TestLog::with_voters(1, 3);
     let version = log.members().version();
     log.set_voters(3);
     assert_eq!(log.members().version(), version);
     log.set_voters(2);
     assert!(log.members().version() > version && !log.members().is_open());
-    assert_eq!(log.restored().members().min_voters(), 2);
+    assert_eq!(log.restored().members().target_voters(), 2);
     log.set_voters(1);
     assert!(log.members().is_open());
 }
 
 /// MEM-40.
 #[test]
-fn an_eviction_keeps_the_minimum_number_of_voters() {
+fn an_eviction_removes_no_voter() {
     let mut log = TestLog::new();
     let (four, learner) = (log.add_voter(4), log.join("n5", 5, None).unwrap());
     for id in [four, THREE, learner] {
         assert_eq!(log.change(MemberChange::Evict { id }), Ok(id));
     }
-    assert_eq!(log.members().iter().map(|it| it.id).collect::<Vec<_>>(), [ONE, TWO, THREE]);
-    log.set_voters(1);
-    for id in [THREE, TWO] {
-        log.change(MemberChange::Evict { id }).unwrap();
+    assert_eq!(log.members().iter().map(|it| it.id).collect::<Vec<_>>(), [ONE, TWO, THREE, four]);
+}
+
+/// MEM-45.
+#[test]
+fn a_move_of_votes_has_no_effect_after_the_list_has_changed() {
+    let mut log = TestLog::new();
+    let old = log.members().version();
+    log.set_voters(2);
+    for (version, is_moved) in [(old, false), (log.members().version(), true)] {
+        let demoted = vec![THREE];
+        log.change(MemberChange::MoveVotes { version, promoted: Vec::new(), demoted }).unwrap();
+        assert_eq!(log.members().get(THREE).unwrap().is_standby, is_moved);
     }
-    let last = log.change(MemberChange::Evict { id: ONE });
-    assert_eq!(last, Err(MemberRejection::LastVoter("n1".into())));
+}
+
+/// MEM-45.
+#[test]
+fn only_a_new_boot_ends_the_close_of_a_member() {
+    let mut members = TestLog::new().members().clone();
+    for (count, is_closing, expected) in [(1, true, true), (1, false, true), (2, false, false)] {
+        let (incarnation, boot) = (Incarnation::new(1), BootId { count, ..BootId::new(1) });
+        let origin = Origin { node: ONE, incarnation, boot, sequence: 1, watermark: 1 };
+        let candidacy = Candidacy { is_closing, ..Candidacy::default() };
+        let announcement = Announcement { candidacy, ..Announcement::default() };
+        members.announce(&origin, announcement, Index::new(9));
+        assert_eq!(members.is_willing(ONE), !expected);
+    }
 }
 
 /// MEM-41.
 #[test]
-fn a_member_can_leave_below_the_minimum_unless_it_is_the_last_voter() {
+fn a_member_can_leave_below_the_number_of_voters_unless_it_is_the_last_voter() {
     let mut log = TestLog::new();
     for id in [THREE, TWO] {
         assert_eq!(log.change(MemberChange::Leave { id }), Ok(id));
     }
-    assert_eq!((log.members().len(), log.members().min_voters()), (1, 3));
+    assert_eq!((log.members().len(), log.members().target_voters()), (1, 3));
     let last = log.change(MemberChange::Leave { id: ONE });
     assert_eq!(last, Err(MemberRejection::LastVoter("n1".into())));
 }
@@ -95,7 +116,8 @@ fn a_member_can_leave_below_the_minimum_unless_it_is_the_last_voter() {
 #[test]
 fn a_replica_may_return_unless_an_operator_has_removed_its_member() {
     let mut log = TestLog::new();
-    let [evicted, left, removed] = [4, 5, 6].map(|id| log.add_voter(id));
+    let [left, removed] = [5, 6].map(|id| log.add_voter(id));
+    let evicted = log.join("n4", 4, None).unwrap();
     log.change(MemberChange::Evict { id: evicted }).unwrap();
     log.change(MemberChange::Leave { id: left }).unwrap();
     log.change(MemberChange::Remove { id: removed }).unwrap();
@@ -146,11 +168,12 @@ fn a_joining_node_keeps_its_id_unless_a_member_has_ever_had_it() {
 #[test]
 fn a_running_node_can_take_a_recorded_address_but_a_request_cannot() {
     let mut log = TestLog::new();
-    let announce = Command::Announce {
+    let announce = Command::Announce(Box::new(Announcement {
         formats: FormatRange::SUPPORTED,
         address: Some("host:2".into()),
         version: "1".into(),
-    };
+        ..Announcement::default()
+    }));
     assert_eq!(log.propose(&announce).response, CommandResponse::Announced);
     log.change(joining("d", "host:2", None, (NodeId::new(4), Incarnation::new(4)))).unwrap();
     let addresses: Vec<_> = log.members().iter().map(|it| it.address.as_str()).collect();

@@ -6,8 +6,8 @@ use super::super::input::CaseReader;
 use super::super::members::{frame, parts};
 use super::MEMBERS;
 use quorate::internals::{
-    BootId, Command, DeleteCommand, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, NodeCore,
-    Origin, PutCommand, Verdict, ViewMember, put_bytes, set_origin,
+    Announcement, BootId, Command, DeleteCommand, EnvelopeAddress, EnvelopeBody, Hello, HelloReply,
+    NodeCore, Origin, PutCommand, Verdict, ViewMember, put_bytes, set_origin,
 };
 use quorate::{Format, FormatRange, Incarnation, Index, KeyRange, LeaseId, NodeId, Revision, Term};
 use quorate_sim::ControlledCluster;
@@ -107,7 +107,14 @@ impl Forger {
             view.secrets.fill(u64::MAX);
             let (name, address) = (own_name.clone(), own_name.clone());
             let incarnation = Some(from.incarnation);
-            let itself = ViewMember { id: STRANGER, name, address, incarnation, is_voter: true };
+            let itself = ViewMember {
+                id: STRANGER,
+                name,
+                address,
+                incarnation,
+                is_voter: true,
+                has_predecessor: false,
+            };
             view.members.insert(0, itself);
         }
         let acknowledged =
@@ -299,11 +306,12 @@ fn command(input: &mut CaseReader<'_>, from: &EnvelopeAddress) -> Bytes {
         }
         5 => Command::Delete(DeleteCommand { range: KeyRange::starting_at(key), prev }),
         6 => Command::Compact { revision: Revision::new(input.number()) },
-        _ => Command::Announce {
+        _ => Command::Announce(Box::new(Announcement {
             formats: FormatRange::SUPPORTED,
             address: None,
             version: input.number().to_string(),
-        },
+            ..Announcement::default()
+        })),
     };
     let mut payload = command.encode();
     let watermark = input.number();

@@ -105,6 +105,7 @@ fn report(input: &mut CaseReader<'_>, core: &NodeCore) -> NodeReport {
     let known = core.inspector().known_view().members.get(usize::from(choice >> 2 & 3));
     let boot = BootId { count: u32::from(choice >> 4 & 3), random: u32::from(choice >> 6) };
     NodeReport {
+        never_votes: false,
         token: if flags & 0x0f == 0x0f { "other" } else { TOKEN }.to_owned(),
         is_empty: flags & 0x10 != 0,
         is_healing: flags & 0x08 != 0,
@@ -127,7 +128,10 @@ fn view(input: &mut CaseReader<'_>, core: &NodeCore, join: Option<JoinRequest>) 
         let (name, address) = (TEXTS[shape % 4].to_owned(), TEXTS[shape / 4 % 4].to_owned());
         let incarnation = (shape & 0x10 == 0).then(|| Incarnation::new(input.number()));
         let is_voter = shape & 0x20 == 0;
-        view.members.insert(0, ViewMember { id, name, address, incarnation, is_voter });
+        view.members.insert(
+            0,
+            ViewMember { id, name, address, incarnation, is_voter, has_predecessor: false },
+        );
     }
     if let Some(join) = join {
         accept(&mut view, join, input.number(), input.flag());
@@ -144,6 +148,13 @@ pub(super) fn accept(view: &mut ClusterView, join: JoinRequest, id: u64, is_vote
     let id = if id == 0 { join.id } else { NodeId::new(id) };
     let (name, address, incarnation) = ("a".to_owned(), "a".to_owned(), Some(join.incarnation));
     view.members.retain(|member| member.id != id);
-    view.members.push(ViewMember { id, name, address, incarnation, is_voter });
+    view.members.push(ViewMember {
+        id,
+        name,
+        address,
+        incarnation,
+        is_voter,
+        has_predecessor: false,
+    });
     view.members.sort_by_key(|member| member.id);
 }

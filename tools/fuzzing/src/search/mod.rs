@@ -281,14 +281,14 @@ impl LoneNode {
 impl FirstStage {
     /// Returns the state in the directory, or `None` if the directory is empty.
     fn genesis(self) -> Option<Genesis> {
-        let (voters, min_voters) = match self {
+        let (voters, target_voters) = match self {
             Self::Empty | Self::MayFound => return None,
             Self::Joining => return Some(Genesis { cluster: CLUSTER, ..Genesis::default() }),
             Self::Founder => (1, 3),
             Self::SoleVoter => (1, 1),
             Self::Damaged | Self::Starting => (3, 3),
         };
-        let mut genesis = Genesis { min_voters, ..genesis() };
+        let mut genesis = Genesis { target_voters, ..genesis() };
         genesis.members.truncate(voters);
         genesis.metadata.conf.voters.truncate(voters);
         genesis.metadata.conf.learners.clear();

@@ -39,7 +39,6 @@ pub(super) fn measure(options: &LoadOptions, config: Config) -> BoxResult<(Node,
     let dir = std::path::absolute(directory(options).join("snap"))?;
     let config = with_snapshots_on_request(config, snapshot_log_bytes(options))
         .snapshot_catchup_entries(0)
-        .promotion_delay(NO_LIMIT)
         .remove_after(NO_LIMIT)
         .map_history_files(false)
         .vfs(Arc::new(CountingDisk { dir, written: written.clone() }));
@@ -126,7 +125,10 @@ fn run_round(options: &LoadOptions, node: &Node, callers: &Callers, round: u64) 
 
 /// Opens the follower, and waits until it has the revision of the leader.
 fn follow(options: &LoadOptions, network: &LocalNetwork, leader: &Node) -> BoxResult<Node> {
-    let config = Config::new("m1", directory(options).join("follower")).seeds(["m0"]).voters(1);
+    let config = Config::new("m1", directory(options).join("follower"))
+        .seeds(["m0"])
+        .voters(1)
+        .may_vote(false);
     let config = options.with_storage_settings(config).retain_all(true);
     let revision = leader.store().get(key(0)).wait()?.header.revision;
     let follower = Node::open(config, network.endpoint()).wait()?;

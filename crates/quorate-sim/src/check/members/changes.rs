@@ -76,13 +76,13 @@ impl MembersChecker {
             );
         }
         let change = self.members.pending().map(|pending| &pending.change);
-        let is_short = dropped > 0 && new.voters.len() < self.members.min_voters();
-        let is_eviction = matches!(
-            change,
-            Some(MemberChange::Evict { .. } | MemberChange::Promote { evicts: Some(_), .. })
-        );
-        if is_eviction && (is_short || !self.has_autopilot) {
+        if matches!(change, Some(MemberChange::Evict { .. }))
+            && (dropped > 0 || !self.has_autopilot)
+        {
             return fail("invariant 15: the leader removes a silent member that must stay");
+        }
+        if change.is_some_and(|change| !self.is_allowed_count(change, new.voters.len())) {
+            return fail("invariant 18: the autopilot chooses a wrong number of voters");
         }
         for id in added {
             if !old.learners.contains(id) {
@@ -96,5 +96,17 @@ impl MembersChecker {
             }
         }
         Ok(())
+    }
+
+    fn is_allowed_count(&self, change: &MemberChange, new: usize) -> bool {
+        let MemberChange::MoveVotes { promoted, demoted, .. } = change else { return true };
+        let (old, target) = (self.conf.voters.len(), self.members.target_voters());
+        let replaces = |id: &NodeId| self.members.get(*id).is_some_and(|it| it.replaces.is_some());
+        let is_exchange = promoted.len() == demoted.len() || promoted.iter().any(replaces);
+        // The only voter and its successor vote together for a moment.
+        let is_sole_exchange = is_exchange && old.min(new) == 1 && old.max(new) == 2;
+        let grows = (old..target).contains(&new) && new % 2 == 1;
+        let is_chosen = self.has_autopilot && self.members.is_open();
+        !is_chosen || [old, target].contains(&new) || grows || is_sole_exchange
     }
 }

@@ -10,7 +10,7 @@ use quorate::members::MemberState;
 
 const REMOVE_AFTER: Duration = Duration::from_secs(10);
 
-/// Sets a minimum of three voters, and removes other members after a short silence.
+/// Sets three voters, and removes other members after a short silence.
 fn with_removal(config: Config) -> Config {
     config.voters(3).remove_after(REMOVE_AFTER)
 }
@@ -31,17 +31,17 @@ impl MemberScenario {
 fn a_cluster_grows_to_five_and_shrinks_to_three_by_itself() {
     let it = MemberScenario::with(3, with_removal);
     ["d", "e"].into_iter().for_each(|name| it.join(name, name).unwrap());
-    it.settle_with_voters("a b c d e");
+    it.settle_with_voters("a b c");
     ["d", "e"].into_iter().for_each(|name| it.switch_off(name).unwrap());
     it.advance(REMOVE_AFTER - ELECTION);
-    assert_eq!(it.voters("a"), "a b c d e");
+    assert_eq!(it.list("a").members.len(), 5);
     it.advance(ELECTION * 2);
-    assert_eq!(it.voters("a"), "a b c");
+    assert_eq!(it.list("a").members.len(), 3);
 
     // A removed replica that still has its data returns as a new member.
     let old = it.id_of("d");
     it.start("d").unwrap();
-    it.settle_with_voters("a b c d");
+    it.await_ready("d");
     assert_ne!(it.id_of("d"), old);
 }
 
@@ -126,7 +126,7 @@ fn a_rolling_update_with_empty_disks_keeps_all_data() {
     it.put("a", 3);
     for name in ["a", "b", "c", "a"] {
         it.join(name, name).unwrap();
-        it.wait_until(|| it.satisfies(name, |core| core.status().is_ready));
+        it.await_ready(name);
     }
     let read = it.block_on(it.store("a").unwrap().get("key")).unwrap().unwrap();
     assert_eq!(read.kv.unwrap().value(), b"2");
@@ -173,26 +173,13 @@ fn a_rolling_replacement_with_new_names_keeps_the_quorum() {
                 it.switch_off(old).unwrap();
             }
             it.join(new, new).unwrap();
-            it.wait_until(|| it.satisfies(new, |core| core.status().is_ready));
+            it.await_ready(new);
             it.switch_off(old).unwrap();
             it.put(new, 1);
         }
-        assert_eq!(it.voters("f"), if starts_first { "a d e f" } else { "d e f" });
+        it.await_voter("f");
+        assert_eq!(it.voters("f"), "d e f");
     }
-}
-
-/// MEM-40.
-#[test]
-fn a_new_replica_does_not_take_the_place_of_a_voter_that_restarts() {
-    let it = MemberScenario::with(3, |config| config.promotion_delay(ELECTION * 6));
-    let before = it.id_of("c");
-    it.start_empty("d");
-    it.advance(ELECTION * 3);
-    it.crash("c").unwrap();
-    it.advance(ELECTION * 5);
-    it.start("c").unwrap();
-    it.settle_with_voters("a b c d");
-    assert_eq!(it.id_of("c"), before);
 }
 
 /// MEM-38. The log of the leader still has room in its current segment.
@@ -218,7 +205,8 @@ fn a_replica_that_receives_no_snapshot_reports_the_addresses_of_the_members() {
 /// MEM-40
 #[test]
 fn the_silence_of_a_member_survives_changes_of_the_leader() {
-    let it = MemberScenario::with(4, with_removal);
+    let it = MemberScenario::with(3, with_removal);
+    it.start_replicas("d");
     it.switch_off("d").unwrap();
     // No member leads for more than a third of `REMOVE_AFTER` in total.
     for name in ["b", "c", "a"] {
@@ -227,7 +215,7 @@ fn the_silence_of_a_member_survives_changes_of_the_leader() {
     }
     assert!(it.is_listed("d"));
     it.advance(ELECTION * 3);
-    assert_eq!(it.voters("a"), "a b c");
+    assert!(!it.is_listed("d"));
 }
 
 /// MEM-40. The joiner has no state yet, so it cannot find its address on disk or in a view.
@@ -241,8 +229,8 @@ fn a_joiner_that_was_removed_before_its_first_snapshot_joins_again() {
         it.wait_until(|| it.list("a").get(first).is_none());
         it.advance(ELECTION);
         it.start_and_wait(name);
-        it.await_voter(name);
-        it.settle_with_voters(if name == "c" { "a b c" } else { "a b c d" });
+        it.await_ready(name);
+        it.settle_with_voters("a b c");
     }
 }
 
@@ -260,7 +248,7 @@ fn a_member_leaves_at_once_and_can_return() {
 
 /// MEM-42
 #[test]
-fn the_minimum_of_the_cluster_holds_until_a_call_changes_it() {
+fn the_number_of_voters_holds_until_a_call_changes_it() {
     let it = MemberScenario::with(4, |config| config.remove_after(REMOVE_AFTER));
     for name in it.names() {
         it.configure(&name, with_removal).unwrap();
@@ -268,7 +256,7 @@ fn the_minimum_of_the_cluster_holds_until_a_call_changes_it() {
     }
     it.switch_off("d").unwrap();
     it.advance(REMOVE_AFTER * 2);
-    assert_eq!((it.list("a").min_voters, &*it.voters("a")), (4, "a b c d"));
+    assert_eq!((it.list("a").target_voters, &*it.voters("a")), (4, "a b c d"));
     it.finish(it.at("b").set_voters(3)).unwrap();
     it.advance(ELECTION);
     it.settle_with_voters("a b c");

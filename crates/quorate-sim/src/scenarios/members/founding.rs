@@ -126,7 +126,8 @@ fn the_lowest_name_founds_once_every_seed_has_answered() {
         it.assert_obstacle("a", "have not answered");
         it.start_and_wait("d");
         assert_eq!(it.wait_for_leader().unwrap(), "a");
-        it.settle_with_voters("a b c d");
+        it.await_ready("a b c d");
+        assert_eq!((it.list("a").members.len(), it.voters("a").split(' ').count()), (4, 3));
     }
 }
 
@@ -260,6 +261,9 @@ fn a_new_cluster_gives_way_to_an_open_one_that_elects_a_leader_soon() {
     it.advance(ELECTION * 3);
     it.assert_obstacle("d", r#""c" still runs cluster"#);
     ["a", "b"].into_iter().for_each(|name| it.start(name).unwrap());
+    it.await_ready("a b c d e");
+    it.finish(it.at("a").set_voters(5)).unwrap();
+    it.advance(ELECTION);
     it.settle_with_voters("a b c d e");
 }
 

@@ -315,7 +315,8 @@ fn a_replica_with_the_old_release_cannot_join() {
     assert_eq!(it.list("a").members.len(), 3);
     it.upgrade("d");
     it.await_rise();
-    it.settle_with_voters("a b c d");
+    it.await_ready("d");
+    it.settle_with_voters("a b c");
 }
 
 /// BST-28

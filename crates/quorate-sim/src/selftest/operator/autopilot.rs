@@ -17,7 +17,7 @@ const TWIN_MACHINE: &str = "twin";
 impl Operator {
     pub(super) async fn cause_event(&mut self) -> Option<()> {
         let names = self.cluster.names();
-        match self.rng.below(16) {
+        match self.rng.below(20) {
             0 | 1 if names.len() < MAX_MEMBERS => {
                 let list = self.list().await?;
                 self.add_machine(&list)
@@ -43,6 +43,7 @@ impl Operator {
             11 => self.restore().await,
             12 => self.duplicate_name().await,
             13 => self.update_in_turn().await,
+            14..=17 => self.deploy().await,
             _ if names.len() < MAX_MEMBERS => self.start_removed(),
             _ => None,
         }
@@ -108,7 +109,7 @@ impl Operator {
     async fn duplicate_name(&mut self) -> Option<()> {
         let has_spare = |world: &World, node: &SimNode| {
             may_lose_disk(world, node)
-                && world.newest().is_some_and(|it| it.machine().members().min_voters() >= 3)
+                && world.newest().is_some_and(|it| it.machine().members().target_voters() >= 3)
         };
         let member = self.pick_when(has_spare).await?;
         self.set_activity(&format!("starts a twin of {}", member.name));
@@ -129,7 +130,7 @@ impl Operator {
     /// Restarts one machine after the other with an empty disk, and waits only for readiness.
     async fn update_in_turn(&mut self) -> Option<()> {
         let list = self.repair().await?;
-        (list.min_voters >= 3 && list.members.len() >= 3).then_some(())?;
+        (list.target_voters >= 3 && list.members.len() >= 3).then_some(())?;
         let is_ready = |node: &SimNode| node.core().is_some_and(|it| it.status().is_ready);
         for name in self.cluster.names() {
             self.set_activity(&format!("waits until all are ready, to update {name}"));
@@ -152,19 +153,19 @@ impl Operator {
     }
 
     /// Wipes and restarts a node that has refused to heal, if there is one, and waits a moment.
-    async fn wipe_halted(&mut self) -> Option<()> {
+    pub(super) async fn wipe_halted(&mut self) -> Option<()> {
         let halted =
             self.world().nodes.iter().find(|it| needs_empty_disk(it)).map(|it| it.name.clone());
         halted.map_or(Some(()), |name| self.restart_empty(&name))?;
         self.pause().await
     }
 
-    /// Raises the minimum number of voters to the current number of members.
+    /// Sets the number of voters to the current number of members.
     ///
     /// The final checks stop members for a long time, and the autopilot must not remove them.
     pub(super) async fn keep_all_voters(&mut self) -> Option<()> {
         let count = self.cluster.names().len();
-        self.set_activity(&format!("sets the minimum to {count} voters"));
+        self.set_activity(&format!("sets the number of voters to {count}"));
         self.call_with_retries(None, |members| members.set_voters(count)).await?;
         self.repair().await.map(drop)
     }

@@ -92,7 +92,7 @@ fn next_repair(world: &World, list: &MemberList) -> Option<Repair> {
     })
 }
 
-/// Returns the next step towards a cluster in which exactly the machines in use are voters.
+/// Returns the next step towards a cluster in which exactly the machines in use are members.
 fn next_physical_repair(world: &World, list: &MemberList) -> Option<Repair> {
     if let Some(node) = world.nodes.iter().find(|node| needs_empty_disk(node)) {
         return Some(Repair::Wipe(node.name.clone()));
@@ -100,17 +100,19 @@ fn next_physical_repair(world: &World, list: &MemberList) -> Option<Repair> {
     let mut in_use = world.nodes.iter().filter(|node| node.can_run());
     let dead = list.members.iter().find(|member| world.machine_of(member.id).is_none());
     let has_machine = |dead: &MemberInfo| in_use.clone().any(|node| node.name == dead.name);
-    if dead.is_some_and(|it| !has_machine(it)) && in_use.clone().count() < list.min_voters {
+    if dead.is_some_and(|it| !has_machine(it)) && in_use.clone().count() < list.target_voters {
         return Some(Repair::AddMachine);
     }
-    let votes = |node: &SimNode| {
+    let has_role = |node: &SimNode| {
         let member = list.get(node.member).filter(|_| !world.lost.contains(&node.member));
-        member.is_some_and(|it| {
-            it.role == MemberRole::Voter && it.replaces.is_none() && node.has_address(&it.address)
-        })
+        member.is_some_and(|it| it.has_final_role && node.has_address(&it.address))
     };
-    match (in_use.find(|node| !votes(node)), dead) {
-        (Some(node), _) => Some(Repair::Await(format!("{} votes at its address", node.name))),
+    let voters = list.members.iter().filter(|member| member.role == MemberRole::Voter).count();
+    if list.members.len() >= list.target_voters && voters != list.target_voters {
+        return Some(Repair::Await(format!("{} members vote", list.target_voters)));
+    }
+    match (in_use.find(|node| !has_role(node)), dead) {
+        (Some(node), _) => Some(Repair::Await(format!("{} has its role and address", node.name))),
         (None, dead) => dead.map(|dead| Repair::Await(format!("{} is removed", dead.name))),
     }
 }

@@ -192,7 +192,7 @@ fn is_raise_due(world: &World) -> bool {
         let core = world.machine_of(member.id).and_then(SimNode::core);
         core.is_some_and(|it| it.inspector().is_member())
     };
-    members.voter_count() >= members.min_voters()
+    members.voter_count() >= members.target_voters()
         && world.has_quorum()
         && members.iter().filter(|member| member.incarnation.is_some()).all(takes_part)
 }

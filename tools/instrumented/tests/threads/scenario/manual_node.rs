@@ -68,7 +68,7 @@ pub(super) fn one_of_two(name: &str, disk: &BlockingDisk) -> Config {
         cluster: ClusterId::new(7),
         members: members.into(),
         metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },
-        min_voters: 2,
+        target_voters: 2,
         secret: 1,
     };
     let plan = MemberPlan { identity, genesis, backup: None, old_files: OldFiles::None };

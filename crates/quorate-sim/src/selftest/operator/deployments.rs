@@ -1,0 +1,147 @@
+//! Deployments: replicas start in groups, and close together or one after the other.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Operator;
+use super::disks::is_idle;
+use crate::coverage::RarePath;
+use crate::node::SimNode;
+use crate::world::World;
+use quorate::members::MemberRole;
+
+const ZONES: [&str; 3] = ["x", "y", "z"];
+
+/// The timeout of `close`, in election timeouts.
+const CLOSE_ELECTIONS: u32 = 20;
+
+impl Operator {
+    /// Runs a last deployment, in which each hand-over must succeed.
+    pub(super) async fn deploy_without_faults(&mut self) -> Option<()> {
+        while !is_calm(&self.world()) {
+            self.pause().await?;
+        }
+        // The reports of a full disk must expire.
+        self.cluster.clock().sleep(self.plan.election * 3).await;
+        self.deploy().await?;
+        self.repair().await.map(drop)
+    }
+
+    pub(super) async fn deploy(&mut self) -> Option<()> {
+        // A close ends the sessions of its member.
+        (!self.plan.has_holders).then_some(())?;
+        let is_strict = is_calm(&self.world());
+        self.repair().await?;
+        let old = self.cluster.names();
+        match self.rng.below(6) {
+            0 => {
+                let extra = self.start_group(false).await?;
+                self.restart_group(&old[..1]).await;
+                self.cluster.record_rare_path(RarePath::StandbysLost);
+                for name in extra {
+                    self.cluster.wipe(&name).and_then(|()| self.cluster.switch_off(&name)).ok()?;
+                }
+                Some(())
+            }
+            1 => {
+                self.restart_group(&old).await;
+                self.cluster.record_rare_path(RarePath::AllClosed);
+                Some(())
+            }
+            2 => {
+                let new = self.start_group(true).await?;
+                self.retire_group(&new, false).await
+            }
+            _ => {
+                let count = self.start_group(true).await?.len().min(old.len());
+                self.retire_group(&old[..count], is_strict).await
+            }
+        }
+    }
+
+    /// Starts up to three replicas with new names, and waits until all replicas are ready.
+    async fn start_group(&mut self, may_vote: bool) -> Option<Vec<String>> {
+        let (list, mut names) = (self.list().await?, Vec::new());
+        for _ in 0..=self.rng.below(3) {
+            let Some((name, address)) = self.unused_machine(&list) else { break };
+            let zone = *self.rng.pick(&ZONES)?;
+            self.cluster.join(&name, &address).ok()?;
+            self.cluster.configure(&name, |config| config.zone(zone).may_vote(may_vote)).ok()?;
+            names.push(name);
+        }
+        self.set_activity(&format!("starts {names:?}, and waits until all are ready"));
+        let is_ready = |node: &SimNode| node.core().is_some_and(|it| it.status().is_ready);
+        while !self.world().nodes.iter().filter(|it| !it.is_retired()).all(is_ready) {
+            self.wipe_halted().await?;
+        }
+        Some(names)
+    }
+
+    async fn restart_group(&mut self, names: &[String]) {
+        self.close_group(names).await;
+        self.start_again(names);
+    }
+
+    /// Closes replicas for good. If one of them has kept its vote, all of them start again.
+    async fn retire_group(&mut self, names: &[String], is_strict: bool) -> Option<()> {
+        let list = self.list().await?;
+        let count = |role, is_closing| {
+            let members = list.members.iter().filter(|member| member.role == role);
+            members.filter(|member| names.contains(&member.name) == is_closing).count()
+        };
+        let voters = count(MemberRole::Voter, true);
+        let must_hand_over = is_strict && count(MemberRole::Standby, false) >= voters;
+        self.close_group(names).await;
+        // The others may learn of the last change a moment later. A silent voter keeps its vote for
+        // longer than this.
+        let until = self.cluster.clock().now() + self.plan.election;
+        while !has_handed_over(&self.world(), names, is_strict) {
+            if self.cluster.clock().now() > until {
+                if must_hand_over {
+                    self.cluster.fail(format!("invariant 19: one of {names:?} has kept its vote"));
+                }
+                self.start_again(names);
+                return None;
+            }
+            self.cluster.clock().sleep(self.plan.election / 50).await;
+        }
+        (voters > 1).then(|| self.cluster.record_rare_path(RarePath::VotesHandedOver))
+    }
+
+    /// Closes replicas at the same time, or at random intervals, and waits until all have ended.
+    async fn close_group(&mut self, names: &[String]) {
+        self.set_activity(&format!("closes {names:?}"));
+        let (election, closing) = (self.plan.election, Arc::new(()));
+        let spread = [Duration::ZERO, election / 20, election][self.rng.position(3)];
+        for name in names {
+            let (cluster, name) = (self.cluster.clone(), name.clone());
+            let closing = Arc::clone(&closing);
+            self.cluster.spawn(async move {
+                // A member that is down cannot close.
+                let closed = cluster.clone().close(&name, election * CLOSE_ELECTIONS).await;
+                drop((closed.or_else(|_| cluster.switch_off(&name)), closing));
+            });
+            self.cluster.clock().sleep(self.rng.duration(Duration::ZERO, spread)).await;
+        }
+        while Arc::strong_count(&closing) > 1 {
+            self.cluster.clock().sleep(election / 50).await;
+        }
+    }
+
+    fn start_again(&self, names: &[String]) {
+        self.set_activity(&format!("starts {names:?} again"));
+        names.iter().for_each(|name| drop(self.cluster.start(name)));
+    }
+}
+
+fn is_calm(world: &World) -> bool {
+    let has_faults = world.faults_enabled || world.has_full_disk() || !world.is_unblocked();
+    !has_faults && world.now >= world.delayed_until
+}
+
+/// Returns whether none of these members votes, and the others have a quorum.
+fn has_handed_over(world: &World, names: &[String], is_calm: bool) -> bool {
+    let Some(members) = world.newest().map(|core| core.machine().members()) else { return false };
+    members.iter().all(|member| member.learner || !names.contains(&member.name))
+        && (is_calm || (is_idle(world) && world.has_quorum_of(|node| !node.is_damaged)))
+}

@@ -1,0 +1,116 @@
+//! How a node ends: it drains its requests, and then stops its threads.
+
+use std::time::Duration;
+
+use super::shared::NodeShared;
+use crate::api::call::FromResponse;
+use crate::api::changed_member;
+use crate::backend::{Backend, Request, Submission, SubmitMode};
+use crate::error::{Error, ErrorKind, Result};
+use crate::lifecycle::NodeCore;
+use crate::membership::MemberState;
+use crate::sync::atomic::Ordering;
+use crate::time::Instant;
+
+impl NodeShared {
+    /// Implements [`Node::close`](super::Node::close).
+    pub(super) fn close(&self, timeout: Duration) -> Result<()> {
+        let until = self.clock.now().after(timeout);
+        self.drain(timeout);
+        self.finish_close(until)
+    }
+
+    /// Implements [`Node::leave`](super::Node::leave).
+    pub(super) fn leave(&self, timeout: Duration) -> Result<()> {
+        let until = self.clock.now().after(timeout);
+        self.drain(timeout / 2);
+        let removed = self.remove_own_member(timeout / 2);
+        self.finish_close(until).and(removed)
+    }
+
+    fn remove_own_member(&self, timeout: Duration) -> Result<()> {
+        let state = self.with_core(|core| core.status().state);
+        if matches!(state, MemberState::Searching | MemberState::Healing) {
+            return Ok(());
+        }
+        let (submission, receiver) = Submission::new(Request::Leave, timeout);
+        let submitted = self.submit(submission, SubmitMode::Async);
+        // The request has a deadline of its own, but a transport that blocks can delay it.
+        let late = || Error::new(ErrorKind::Timeout, "the member has not left in time");
+        let result = submitted.and_then(|()| {
+            let received = receiver.recv_timeout(timeout.saturating_add(self.slow_disk_timeout));
+            received.unwrap_or_else(|_| Err(late().with_unknown_outcome()))
+        });
+        match result.and_then(FromResponse::from_response).and_then(changed_member) {
+            // A member learns of its own removal only from the reply that halts it.
+            Err(error) if error.is_removed() => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    /// Completes the pending requests, and gives up the leadership, the sessions and the vote.
+    fn drain(&self, timeout: Duration) {
+        self.mailbox.start_drain();
+        // The leadership comes first: a leader whose disk hangs can revoke no lease, but the next
+        // leader can.
+        if let Some(to) = self.with_core(NodeCore::successor) {
+            self.request(Request::Transfer(to), timeout / 4);
+        }
+        self.request(Request::EndSessions, timeout / 2);
+        if self.with_core(NodeCore::delays_close) {
+            let (cluster, member) = (self.ids.cluster(), &*self.name);
+            tracing::warn!(%cluster, member, "closing before the votes have moved");
+        }
+    }
+
+    fn finish_close(&self, until: Instant) -> Result<()> {
+        self.shut_down(until)?;
+        match self.halted.get() {
+            Some(cause) if !cause.is_removed() => Err(self.shutdown_error()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Submits a request of the node itself, and waits for the response.
+    ///
+    /// Ignores a failure, because the other members elect a new leader anyway, and leases expire.
+    fn request(&self, request: Request, timeout: Duration) {
+        let (submission, receiver) = Submission::new(request, timeout);
+        if self.submit(submission, SubmitMode::Async).is_ok() {
+            drop(receiver.recv_timeout(timeout));
+        }
+    }
+
+    /// Ends all threads, closes the files and drops the transport.
+    pub(super) fn shut_down(&self, until: Instant) -> Result<()> {
+        let left = || until.since(self.clock.now());
+        let Some(mut open_threads) = self.threads.try_lock_for(left()) else {
+            return Err(Error::new(ErrorKind::Timeout, "another call is still closing the node"));
+        };
+        let Some(threads) = open_threads.as_mut() else { return Ok(()) };
+        let (cluster, member) = (self.ids.cluster(), &*self.name);
+        if !self.is_closing.load(Ordering::Acquire)
+            && self.lease_releases().dequeues.may_hold_items()
+        {
+            tracing::warn!(%cluster, member, "the node ends with undelivered items of queues");
+        }
+        self.signal_shutdown();
+        let joined = threads.join(left());
+        let closed = self.log.close(left());
+        self.snapshots.history().close_files();
+        joined.and(closed).and(self.drop_transport(left()))?;
+        *open_threads = None;
+        tracing::info!(%cluster, member, "closed the member");
+        Ok(())
+    }
+
+    /// Rejects all requests, and signals the threads to end.
+    pub(super) fn signal_shutdown(&self) {
+        self.end_requests();
+        self.is_closing.store(true, Ordering::Release);
+        self.log.stop();
+        // If the queue is full, the snapshot thread ends after its current job.
+        drop(self.snapshot_jobs.try_send(None));
+        self.node_thread.unpark();
+    }
+}

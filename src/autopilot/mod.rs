@@ -23,6 +23,9 @@ use crate::membership::PromotionDelay;
 use crate::state_machine::{Member, MemberChange, Membership};
 use crate::vec_map::VecMap;
 
+/// For how many election timeouts a silent member may only be stalled, and so may return soon.
+pub const STALL_TIMEOUTS: u32 = 10;
+
 /// The settings of the leader that the policy uses. See [`Config`](crate::Config).
 #[derive(Clone, Copy, Debug)]
 pub struct AutopilotSettings {

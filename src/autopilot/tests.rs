@@ -193,6 +193,8 @@ fn each_failure_of_a_member_lengthens_its_probation() {
         ("V, V, V silent=2, S=10 failures=2", "+4 -3"),
         ("V, V, V silent=2, S=39 failures=3", ""),
         ("V, V, V silent=2, S=160 failures=99", "+4 -3"),
+        ("V, V, V silent=9, S failures=99", ""),
+        ("V, V, V silent=10, S failures=99", "+4 -3"),
         ("V, V closing, V silent=2, S failures=99", "+4 -2"),
         ("V x, V x, V y, S=39 z failures=1", ""),
         ("V x, V x, V y, S=40 z failures=1", "+4 -2"),

@@ -14,7 +14,7 @@
 
 use std::cmp::Reverse;
 
-use super::Autopilot;
+use super::{Autopilot, STALL_TIMEOUTS};
 use crate::ids::NodeId;
 use crate::state_machine::Member;
 
@@ -112,8 +112,10 @@ impl<'a> VotePlanner<'a> {
         let mut due: Vec<_> = self.voters.iter().copied().filter(is_due).collect();
         due.sort_by_key(|voter| Reverse(urgency(voter)));
         due.into_iter().find_map(|voter| {
-            // A closing voter waits for the move, and any learner is better than none.
-            let is_eligible = |it: &Member| voter.candidacy.is_closing || self.is_reliable(it);
+            // Any learner is better than a voter that does not return.
+            let is_gone = voter.candidacy.is_closing
+                || absence(voter) >= Some(self.policy.settings.election * STALL_TIMEOUTS);
+            let is_eligible = |it: &Member| is_gone || self.is_reliable(it);
             Some(VoteMove::new([self.best_candidate(&[], is_eligible)?], [voter]))
         })
     }

@@ -111,8 +111,12 @@ fn quorum_advice(node: &NodeView<'_>) -> String {
             contact.name == name && report.cluster == own.cluster && !report.is_healing
         })
     };
-    let others = voters.filter(|it| it.is_voter && it.id != own.node).map(|it| it.name.as_str());
-    let missing: VecSet<_> = others.filter(|name| !has_answered(*name)).collect();
+    // The answer with the name of such a voter comes from its replacement.
+    let is_replaced =
+        |id| node.members.iter().any(|it| it.has_joined_itself && it.replaces == Some(id));
+    let others = voters.filter(|it| it.is_voter && it.id != own.node);
+    let silent = others.filter(|it| is_replaced(it.id) || !has_answered(it.name.as_str()));
+    let missing: VecSet<_> = silent.map(|it| it.name.as_str()).collect();
     match Vec::from_iter(missing) {
         missing if missing.is_empty() => "all voters answer: if this lasts, read their logs".into(),
         missing => format!("the voters {missing:?} are missing: start them, or check the network"),

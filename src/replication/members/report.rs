@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::super::{Context, NodeState, Replica};
+use crate::autopilot::STALL_TIMEOUTS;
 use crate::codec::impl_encode;
 use crate::ids::{Index, NodeId, Term};
 use crate::membership::{MAX_LISTED_MEMBERS, MemberInfo, MemberList, MemberRole, PromotionDelay};
@@ -135,8 +136,11 @@ impl<'a> ReportedMembers<'a> {
     }
 
     fn can_take_vote(&self, member: &Member) -> bool {
-        use PromotionDelay::{NotNeeded, Stabilizing};
-        let is_fit = matches!(self.reported_delay(member), Some(NotNeeded | Stabilizing));
+        // A deployment takes a standby that stalls for ready, and goes on closing voters.
+        let max_absence = self.cx.settings.election * STALL_TIMEOUTS;
+        let is_fit = self.report.members.get(&member.id).is_some_and(|progress| {
+            !progress.is_disk_full && Duration::from_nanos(progress.absence) < max_absence
+        });
         let is_outdated = self.report.version < self.members.version();
         member.is_standby && member.is_candidate() && (is_fit || is_outdated)
     }

@@ -129,8 +129,8 @@ pub struct WatcherCheck {
     created: Revision,
     /// The number of snapshots that the member had installed when the watcher started.
     installs: u64,
-    /// Whether the watcher's first revision was not compacted yet when the watcher started.
-    start_was_readable: bool,
+    /// Whether the watcher started at a readable revision, and never lagged beyond `max_pinned`.
+    is_protected: bool,
     /// Garbage collection waits for the watcher if it lags by at most this many revisions.
     max_pinned: u64,
     /// The first revision that the watcher may deliver.
@@ -172,7 +172,7 @@ impl WatcherCheck {
             created,
             installs: member.installs,
             // No member delays a compaction for a client that is between two members.
-            start_was_readable: member.compacted <= first && !is_client,
+            is_protected: member.compacted <= first && !is_client,
             max_pinned,
             first,
             next: first,
@@ -238,9 +238,16 @@ impl WatcherCheck {
         let continues_revision = upto.next() == self.next;
         self.fragment_events =
             if continues_revision { self.fragment_events + begun } else { begun };
+        // A garbage collection that has begun continues, even if the watcher catches up meanwhile.
+        self.is_protected &= self.lag(replay) <= self.max_pinned;
         self.next = self.next.max(upto.next());
         self.last = last;
         Ok(())
+    }
+
+    /// Returns the number of its member's revisions that the watcher has not delivered.
+    fn lag(&self, replay: &Replay) -> u64 {
+        replay.member(self.node).revision.next().get().saturating_sub(self.next.get())
     }
 
     /// Checks one event against the history and the previous event. Returns its position.
@@ -442,8 +449,8 @@ impl WatcherCheck {
                 format!("its next revision is {next}, which a compaction at {at} retains")
             }
             EndReason::Compacted(at) => {
-                let behind = member.revision.next().get().saturating_sub(next.get());
-                let is_near = self.start_was_readable && behind <= self.max_pinned;
+                let behind = self.lag(replay);
+                let is_near = self.is_protected && behind <= self.max_pinned;
                 if !is_near || member.installs != self.installs {
                     return Ok(());
                 }

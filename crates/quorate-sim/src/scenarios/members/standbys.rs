@@ -48,12 +48,12 @@ impl MemberScenario {
 /// MEM-45.
 #[test]
 fn either_half_of_a_blue_green_deployment_can_close_together() {
-    for (closing, staying) in [("a b c", "d e f"), ("d e f", "a b c")] {
+    for (closing, staying, caller) in [("a b c", "d e f", "d"), ("d e f", "a b c", "a")] {
         let it = MemberScenario::with_standbys("d e f");
-        let longest = it.write_load(&staying[..1]);
+        let longest = it.write_load(caller);
         assert!(it.close_together(closing) < ELECTION);
         it.advance(HEARTBEAT * 3);
-        assert_eq!(it.voters(&staying[..1]), staying);
+        assert_eq!(it.voters(caller), staying);
         assert!(*longest.lock() < HEARTBEAT * 3, "{longest:?}");
     }
 }
@@ -77,9 +77,27 @@ fn a_close_does_not_wait_for_a_standby_that_cannot_take_the_vote() {
     it.start_with("f", |config| config.may_vote(false));
     it.close_together("d");
     it.switch_off("e").unwrap();
-    it.advance(ELECTION * 2);
+    it.advance(ELECTION * 12);
     for name in ["a", "f"] {
         assert!(it.close_together(name) < HEARTBEAT / 10, "{name}");
+    }
+}
+
+/// MEM-45.
+#[test]
+fn a_close_waits_for_standbys_that_stall() {
+    for stalled_for in [Duration::ZERO, ELECTION * 2] {
+        let it = MemberScenario::with_standbys("d e");
+        ["d", "e"].into_iter().for_each(|name| it.isolate(name).unwrap());
+        it.advance(stalled_for);
+        let cluster = it.0.clone();
+        it.spawn(async move {
+            cluster.clock().sleep(ELECTION * 3).await;
+            cluster.heal();
+        });
+        it.close_together("b c");
+        it.advance(HEARTBEAT * 3);
+        assert_eq!(it.voters("a"), "a d e");
     }
 }
 
@@ -143,6 +161,10 @@ fn a_voter_that_returns_empty_and_may_not_vote_asks_for_another_replica() {
     it.start_with("c", |config| config.may_vote(false));
     it.advance(ELECTION * 5);
     it.assert_obstacle("c", "start a replica that may vote");
+    it.crash("b").unwrap();
+    it.advance(ELECTION * 6);
+    it.assert_obstacle("a", r#"the voters ["b", "c"] are missing"#);
+    it.start("b").unwrap();
     it.start_replicas("d");
     it.await_ready("c");
 }
@@ -153,7 +175,7 @@ fn a_cluster_whose_replicas_have_all_closed_starts_again() {
     for groups in ["a b c d e f", "f,e,d,c,b,a", "a,b,c,d,e,f"] {
         let it = MemberScenario::with_standbys("d e f");
         groups.split(',').for_each(|names| {
-            assert!(it.close_together(names) < ELECTION * 3, "{names} of {groups}")
+            assert!(it.close_together(names) < ELECTION * 3, "{names} of {groups}");
         });
         ["a", "b", "c"].into_iter().for_each(|name| it.start(name).unwrap());
         it.advance(ELECTION * 5);

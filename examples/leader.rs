@@ -48,8 +48,12 @@ fn run_jobs(
             continue;
         }
         // Run the job here. Send `leadership.token()` with every request to another system.
-        let done =
-            leadership.txn().when(Compare::absent(key.clone())).then(Op::put(key, name)).wait()?;
+        let done = leadership
+            .store()
+            .txn()
+            .when(Compare::absent(key.clone()))
+            .then(Op::put(key, name))
+            .wait()?;
         if done.succeeded() {
             let _sent = completed.send((name, job));
         }

@@ -7,8 +7,8 @@
 //! A process can be paused for longer than its session lasts, for example while its machine is
 //! suspended. It then continues to write although another process holds the lock. No lock can
 //! prevent this, but a *fencing token* can: [`Printer`] remembers the greatest token it has seen
-//! and rejects smaller ones. Data in the store needs no such check, because the transactions of
-//! `LockGuard::txn` commit only while the lock is held.
+//! and rejects smaller ones. Data in the store needs no such check, because the writes of
+//! `LockGuard::store` commit only while the lock is held.
 #![allow(
     clippy::disallowed_methods,
     clippy::print_stdout,
@@ -18,7 +18,7 @@
 use std::time::Duration;
 
 use quorate::lock::LockGuard;
-use quorate::{Config, LocalNetwork, Node, Op, Revision, Store};
+use quorate::{Config, LocalNetwork, Node, Revision, Store};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -44,7 +44,7 @@ impl Printer {
 /// Uses the resource while the lock is held. This is the part to copy.
 fn work(guard: &LockGuard, printer: &mut Printer, page: &'static str) -> Result<(), BoxError> {
     printer.print(guard.token(), page)?;
-    guard.txn().then(Op::put("printed/last", page)).wait()?;
+    guard.store().put("printed/last", page).wait()?;
     Ok(())
 }
 
@@ -77,9 +77,9 @@ fn demonstrate(store: &Store) -> Result<(), BoxError> {
         Ok(()) => return Err("the printer accepted an old token".into()),
         Err(refused) => println!("the first holder prints again: {refused}"),
     }
-    match first.txn().then(Op::put("printed/last", "page 1 again")).wait() {
+    match first.store().put("printed/last", "page 1 again").wait() {
         Err(error) if error.is_lost() => println!("the first holder writes: {error}"),
-        other => return Err(format!("a transaction of a lost guard committed: {other:?}").into()),
+        other => return Err(format!("a write of a lost guard committed: {other:?}").into()),
     }
     second.release().wait()?;
     let last = store.get("printed/last").wait()?.kv;

@@ -3,8 +3,8 @@
 //! They are not part of the API, and change in any release.
 
 pub use crate::backend::{
-    Backend, BackendInfo, ChunkQuery, Freshness, KeyIdentity, Limits, LocalData, Lookup, Request,
-    Response, Scheduler, Submission, SubmitMode,
+    Backend, BackendInfo, ChunkQuery, Freshness, Limits, LocalData, Lookup, Request, Response,
+    Scheduler, Submission, SubmitMode,
 };
 pub use crate::codec::{ByteReader, byte_strings, checksum, put_bytes};
 pub use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, TICKS_PER_HEARTBEAT};
@@ -58,8 +58,8 @@ pub use crate::state_machine::{
     decode_command, encoded_format, encoded_raise, set_header, set_origin,
 };
 pub use crate::state_machine::{
-    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, MAX_ORIGINS, MachineLimits, Rejection,
-    Restriction, decode_proposal, decode_request,
+    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, KeyIdentity, MAX_ORIGINS, MachineLimits,
+    Rejection, Restriction, decode_proposal, decode_request,
 };
 pub use crate::storage::{
     Bootstrap, DirLock, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId, SnapshotHeader,

@@ -43,7 +43,6 @@
 //!
 //! ```
 //! # use quorate::{Config, LocalNetwork, Node};
-//! use quorate::Op;
 //! use std::time::Duration;
 //!
 //! # fn main() -> quorate::Result<()> {
@@ -55,10 +54,10 @@
 //! let session = store.session(Duration::from_secs(10)).wait()?;
 //!
 //! let guard = store.lock("stock").acquire(&session).wait()?;
-//! guard.txn().then(Op::put("shoes", "41")).wait()?;
+//! guard.store().put("shoes", "41").wait()?;
 //!
 //! let leadership = store.election("cron").campaign(&session, "solo").wait()?;
-//! leadership.txn().then(Op::put("cron/last", "backup")).wait()?;
+//! leadership.store().put("cron/last", "backup").wait()?;
 //! # node.close(Duration::from_secs(5)).wait()
 //! # }
 //! ```
@@ -147,7 +146,7 @@
 //! **Coordinate processes**
 //!
 //! - Delete keys when their owner fails: [`Store::session`], [`Store::grant`]
-//! - Lock: [`Store::lock`], [`LockGuard::txn`](lock::LockGuard::txn),
+//! - Lock: [`Store::lock`], [`LockGuard::store`](lock::LockGuard::store),
 //!   [`LockGuard::token`](lock::LockGuard::token)
 //! - Find out why a lock is not granted: [`Lock::contenders`](lock::Lock::contenders)
 //! - Allow several readers or one writer: [`Store::rw_lock`]; up to `n` holders:

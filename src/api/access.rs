@@ -225,7 +225,7 @@ impl Access {
     pub(super) fn restriction(&self, command: &Command) -> Restriction {
         let checks_keys = self.client.is_none() && !self.writable.is_all() && command.uses_leases();
         let lease_keys = checks_keys.then(|| self.writable.clone());
-        Restriction { attributes: self.conditions.clone(), lease_keys, client: None }
+        Restriction { attributes: self.conditions.clone(), lease_keys, ..Restriction::default() }
     }
 
     /// Returns whether a client with this access sees the leases of all other names too.

@@ -38,7 +38,7 @@ pub(crate) enum KeyAge {
 
 impl KeyDeletion {
     pub(crate) fn new(store: &Store, key: Bytes, lease: LeaseId, age: KeyAge) -> Self {
-        Self { store: store.clone(), key, lease, age }
+        Self { store: store.unfenced(), key, lease, age }
     }
 
     pub(crate) fn txn(&self) -> Txn<Delete<()>> {

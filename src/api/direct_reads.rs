@@ -12,10 +12,11 @@ use super::call::{Call, CallContext, Method, PendingResponse, Steps, SubmitConte
 use super::chunks::read_chunk;
 use super::operation::{Read, ReadQuery, read_in_steps};
 use super::{Scope, Store, Watch, Watcher};
-use crate::backend::{Freshness, KeyIdentity, LocalData, Lookup, Request, Response};
+use crate::backend::{Freshness, LocalData, Lookup, Request, Response};
 use crate::error::{Error, Result};
 use crate::ids::{NodeId, Revision};
 use crate::mvcc::{KeyRange, MvccReader, RangePage};
+use crate::state_machine::KeyIdentity;
 use crate::vec_map::{VecMap, VecSet};
 
 impl<Q: ReadQuery> Method for Read<Q> {

@@ -8,6 +8,7 @@ use std::mem;
 use std::sync::Arc;
 
 use super::call::{Method, Steps, SubmitContext, Submitted};
+use super::fence::check_fence_count;
 use super::operation::{Operation, Target};
 use super::response::{DeleteResponse, PutResponse};
 use super::scope::Scope;
@@ -40,6 +41,8 @@ pub(crate) const MIN_RELAYED_TXN_OPS: usize = 8;
 /// - [`is_lease_not_found`](Error::is_lease_not_found) or
 ///   [`is_key_not_found`](Error::is_key_not_found) if an option requires a lease or a key that does
 ///   not exist.
+/// - [`is_lost`](Error::is_lost) if the handle is [fenced](crate::lock::LockGuard::store) by a
+///   guard that is lost.
 /// - [`is_overloaded`](Error::is_overloaded), [`is_timeout`](Error::is_timeout),
 ///   [`is_unavailable`](Error::is_unavailable), [`is_closed`](Error::is_closed) or
 ///   [`is_halted`](Error::is_halted) if the node cannot complete the request.
@@ -251,16 +254,20 @@ impl OpMethod for DeleteMethod {
 
 /// Encodes a command, with the restriction of the handle.
 ///
-/// Fails if the handle lacks the access, if the command is too large, or if the data that it adds
-/// exceeds the quota. The quota of a client is checked when its member encodes the command again.
+/// Fails if the handle lacks the access or has a lost fence, if the command is too large, or if the
+/// data that it adds exceeds the quota. The quota of a client is checked when its member encodes
+/// the command again.
 pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMut> {
     let mut payload = command.encode();
-    let limits = store.limits();
-    if let Some(access) = store.scope().access() {
-        access.check_command(command)?;
-        access.restriction(command).append_to(&mut payload);
+    let scope = store.scope();
+    scope.check_command(command)?;
+    let mut restriction = scope.access().map(|it| it.restriction(command)).unwrap_or_default();
+    if !matches!(command, Command::Grant { .. } | Command::Renew { .. }) {
+        scope.check_fences()?;
+        restriction.fences.extend(scope.fences().map(|fence| fence.identity.clone()));
     }
-    check_request_size(payload.len(), &limits)?;
+    restriction.append_to(&mut payload);
+    check_request_size(payload.len(), &store.limits())?;
     store.backend().check_quota(command)?;
     Ok(payload)
 }
@@ -290,6 +297,9 @@ pub(crate) fn encode_relayed(
     if !sent.attributes.is_empty() {
         access.check_maintenance("read attributes")?;
     }
+    check_fence_count(sent.fences.len())?;
+    // The response reveals whether the key of a fence exists.
+    sent.fences.iter().try_for_each(|fence| store.scope().check_read_key(&fence.key))?;
     if let Command::Txn(txn) = command {
         // The calls of locks use more operations than the lowest limit allows.
         txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;

@@ -32,6 +32,7 @@ mod chunks;
 mod cleanup;
 mod cluster;
 mod direct_reads;
+mod fence;
 #[expect(private_bounds, reason = "no user implements these traits")]
 pub(crate) mod kv;
 pub(crate) mod lease;
@@ -69,6 +70,7 @@ pub use chunks::{ChunkIter, ChunkedRead, ChunksQuery, NextChunk, RangeChunks};
 pub(crate) use cleanup::{KeyAge, KeyDeletion, TrackedTxn};
 pub(crate) use cluster::{found, transfer_leader, wait_ready};
 pub(crate) use direct_reads::member_names;
+pub(crate) use fence::{Fence, FenceChanged, run_fenced};
 pub use kv::{Delete, DeleteMethod, Put, PutMethod};
 pub use lease::{Grant, GrantMethod, TimeToLive, TimeToLiveMethod};
 pub(crate) use lease::{keep_alive, leases, revoke};
@@ -86,7 +88,6 @@ pub(crate) use scope::Scope;
 pub use session::{OpenMethod, OpenSession, Session};
 pub(crate) use session::{SessionRef, map_missing_lease, session_lease};
 pub use store::Store;
-pub(crate) use transact::transact;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub use txn::{Branch, Compare, Op, OpResponse, Operand, Txn, TxnOp, TxnOps, TxnResponse};
 #[cfg(feature = "serde")]

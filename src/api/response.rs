@@ -73,6 +73,15 @@ pub struct RangeResponse {
     pub count: u64,
 }
 
+impl IntoIterator for RangeResponse {
+    type Item = KeyValue;
+    type IntoIter = std::vec::IntoIter<KeyValue>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.kvs.into_iter()
+    }
+}
+
 /// The response to a [`Delete`](crate::kv::Delete).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

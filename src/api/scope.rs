@@ -13,14 +13,14 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::api::Access;
+use crate::api::{Access, Fence};
 use crate::error::{Error, Result};
 use crate::mvcc::{Event, KeyRange, KeyValue};
 use crate::state_machine::Command;
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::txn::TxnCommand;
 
-/// The key prefix of a handle, and its access.
+/// The key prefix of a handle, its access and its fence.
 ///
 /// It is only as large as a pointer, because a `WatchSet` stores one for each of its watchers.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -29,23 +29,47 @@ pub(crate) struct Scope {
     bounds: Option<Arc<ScopeBounds>>,
 }
 
-#[derive(PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 struct ScopeBounds {
     prefix: Bytes,
     /// Its keys include the prefix.
     access: Option<Arc<Access>>,
     /// The name under which the writes of the handle wait for their turn.
     share: Option<Bytes>,
+    /// The innermost fence. [`Fence::outer`] returns the next fence.
+    fence: Option<Arc<Fence>>,
 }
 
 impl Scope {
-    fn new(prefix: Bytes, access: Option<Arc<Access>>, share: Option<Bytes>) -> Self {
-        let has_bounds = !prefix.is_empty() || access.is_some() || share.is_some();
-        Self { bounds: has_bounds.then(|| Arc::new(ScopeBounds { prefix, access, share })) }
+    fn with(&self, change: impl FnOnce(&mut ScopeBounds)) -> Self {
+        let mut bounds = self.bounds.as_deref().cloned().unwrap_or_default();
+        change(&mut bounds);
+        Self { bounds: (bounds != ScopeBounds::default()).then(|| Arc::new(bounds)) }
+    }
+
+    pub(super) fn with_fence(&self, fence: Option<Arc<Fence>>) -> Self {
+        if self.fence() == fence.as_ref() {
+            return self.clone();
+        }
+        self.with(|bounds| bounds.fence = fence)
+    }
+
+    pub(super) fn fence(&self) -> Option<&Arc<Fence>> {
+        self.bounds.as_ref()?.fence.as_ref()
+    }
+
+    /// Returns all fences, the innermost first.
+    pub(super) fn fences(&self) -> impl Iterator<Item = &Arc<Fence>> {
+        std::iter::successors(self.fence(), |fence| fence.outer())
+    }
+
+    /// Fails if this process knows that a fence is lost.
+    pub(crate) fn check_fences(&self) -> Result<()> {
+        self.fence().filter(|fence| fence.is_lost()).map_or(Ok(()), |fence| Err(fence.lost_error()))
     }
 
     pub(super) fn with_share(&self, name: Bytes) -> Self {
-        Self::new(self.lease_scope(), self.access().cloned(), Some(name))
+        self.with(|bounds| bounds.share = Some(name))
     }
 
     pub(super) fn share(&self) -> Option<Bytes> {
@@ -54,7 +78,7 @@ impl Scope {
 
     /// Returns a narrower scope: the prefix of this one, followed by `prefix`.
     pub(crate) fn nested(&self, prefix: Bytes) -> Self {
-        Self::new(self.add_prefix(prefix), self.access().cloned(), self.share())
+        self.with(|bounds| bounds.prefix = self.add_prefix(prefix))
     }
 
     /// Returns this scope with only what `access` allows too. Its keys lack the prefix.
@@ -64,7 +88,7 @@ impl Scope {
             Some(outer) => outer.narrowed(&access),
             None => access,
         };
-        Self::new(self.lease_scope(), Some(Arc::new(access)), self.share())
+        self.with(|bounds| bounds.access = Some(Arc::new(access)))
     }
 
     /// Returns whether the scope is the whole store.

@@ -118,7 +118,7 @@ impl Method for OpenMethod {
         match opened {
             LeaseOpened::Managed(unclaimed) => {
                 let session_ref =
-                    SessionRef { store: store.clone(), managed_lease: unclaimed.claim() };
+                    SessionRef { store: store.unfenced(), managed_lease: unclaimed.claim() };
                 let owner = Arc::new(SessionOwner(session_ref.clone()));
                 let session = Session { session_ref, _owner: Some(owner) };
                 // The TTL counts from the request, which can have waited long for a leader.

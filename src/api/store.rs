@@ -181,7 +181,7 @@ impl Store {
         F: AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
         E: From<Error>,
     {
-        super::transact(self, None, body)
+        super::transact::transact(self, body)
     }
 
     /// Creates a lease, which expires `ttl` after it was last renewed: see [`Grant`].
@@ -327,11 +327,11 @@ impl Store {
     /// - [`is_timeout`](Error::is_timeout) if this takes too long. The client is closed
     ///   nevertheless, and its sessions expire.
     /// - [`is_invalid`](Error::is_invalid) on the handle of a node, which
-    ///   [`Node::close`](crate::Node::close) closes, and on a scoped or restricted handle.
+    ///   [`Node::close`](crate::Node::close) closes, and on a scoped, restricted or fenced handle.
     pub fn disconnect(&self) -> Call<()> {
         Call::new(self, async |context| {
             if !context.store.backend.can_disconnect() || context.store.scope != Scope::default() {
-                let text = "only the unscoped and unrestricted handle of a client can disconnect";
+                let text = "only the handle that connect has returned, or a clone, can disconnect";
                 return Err(Error::invalid(text));
             }
             match context.submit(Request::EndSessions).await {
@@ -349,6 +349,9 @@ impl fmt::Debug for Store {
         store.field("cluster", &info.cluster).field("member", &info.member);
         if !self.scope.is_whole_store() {
             store.field("scope", &self.scope);
+        }
+        if let Some(fence) = self.scope.fence() {
+            store.field("fence", fence);
         }
         store.finish_non_exhaustive()
     }

@@ -23,6 +23,11 @@ impl Store {
         Self { backend: Arc::clone(&self.backend), scope }
     }
 
+    /// Returns this handle without its fences, for releases and for the reads within a call.
+    pub(crate) fn unfenced(&self) -> Self {
+        self.with_scope(self.scope.with_fence(None))
+    }
+
     /// Returns whether both handles use the same node or client.
     pub(crate) fn is_on_node_of(&self, other: &Self) -> bool {
         std::ptr::addr_eq(Arc::as_ptr(&self.backend), Arc::as_ptr(&other.backend))

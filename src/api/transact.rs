@@ -24,7 +24,7 @@ use std::time::Duration;
 pub use self::transaction::Transaction;
 use super::call::polled_after_completion;
 use super::response::Header;
-use super::txn::{Fence, TxnRequest};
+use super::txn::TxnRequest;
 use crate::api::Store;
 use crate::backend::Freshness;
 use crate::error::{Error, ErrorKind, Result};
@@ -79,7 +79,7 @@ pub enum Isolation {
 ///
 /// The error type `E` is the caller's own, such as `anyhow::Error`. It must convert from [`Error`].
 /// The compiler cannot infer it from `?` alone. Name it once, for example with `anyhow::Ok` or
-/// `quorate::Result::Ok`.
+/// `Ok::<_, quorate::Error>`.
 ///
 /// The timeout applies to each read and each commit separately. If the request is dropped, the
 /// function does not run again. An attempt that was submitted may still commit.
@@ -142,13 +142,12 @@ pub struct TransactResponse<T> {
     pub attempts: u32,
 }
 
-/// Creates a request that runs `body`. With a `fence`, it commits only while that holds.
+/// Creates a request that runs `body`.
 ///
 /// The bound is not `AsyncFnMut`, because the compiler cannot prove that the future of such a
 /// closure is `Send` if it captures a reference.
-pub(crate) fn transact<F, T, E>(
+pub(super) fn transact<F, T, E>(
     store: &Store,
-    fence: Option<Arc<Fence>>,
     body: F,
 ) -> Transact<impl Future<Output = Result<TransactResponse<T>, E>> + use<F, T, E>>
 where
@@ -161,13 +160,12 @@ where
         timeout: None,
         is_blocking: false,
     }));
-    let attempts = run_attempts(store.clone(), fence, Arc::clone(&options), body);
+    let attempts = run_attempts(store.clone(), Arc::clone(&options), body);
     Transact { store: store.clone(), options, attempts: Some(Box::pin(attempts)) }
 }
 
 async fn run_attempts<F, T, E>(
     store: Store,
-    fence: Option<Arc<Fence>>,
     options: Arc<Mutex<TransactOptions>>,
     body: F,
 ) -> Result<TransactResponse<T>, E>
@@ -185,7 +183,7 @@ where
             tx.rollback();
         }
         let Some(txn) = tx.into_txn(isolation).await? else { continue };
-        let response = commit(&store, fence.as_deref(), txn, &options).await?;
+        let response = commit(&store, txn, &options).await?;
         if response.succeeded {
             let header = Header::new(&store, response.revision);
             return result.map(|value| TransactResponse { header, value, attempts });
@@ -198,25 +196,16 @@ where
 /// Runs the transaction that checks the reads of an attempt and applies its writes.
 async fn commit(
     store: &Store,
-    fence: Option<&Fence>,
     txn: TxnCommand,
     options: &Mutex<TransactOptions>,
 ) -> Result<TxnCommandResponse> {
-    let txn = match fence {
-        Some(fence) => fence.guard_txn(txn),
-        None => Ok(txn),
-    };
     let timeout = options.lock().timeout;
-    let mut request = TxnRequest::new(store, txn, Freshness::default(), timeout);
+    let mut request = TxnRequest::new(store, Ok(txn), Freshness::default(), timeout);
     let response = poll_fn(|context| {
         let is_blocking = options.lock().is_blocking;
         if is_blocking { Poll::Ready(request.wait()) } else { request.poll(context) }
     });
-    let response = response.await?;
-    match fence {
-        Some(fence) => fence.unwrap_guarded(response),
-        None => Ok(response),
-    }
+    response.await
 }
 
 impl<F, T, E> Transact<F>

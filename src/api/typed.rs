@@ -162,6 +162,15 @@ pub struct TypedRangeResponse<T> {
     pub count: u64,
 }
 
+impl<T> IntoIterator for TypedRangeResponse<T> {
+    type Item = Typed<T>;
+    type IntoIter = std::vec::IntoIter<Typed<T>>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.kvs.into_iter()
+    }
+}
+
 impl<T, C: Codec<T>> TypedStore<T, C> {
     pub(crate) fn new(store: Store) -> Self {
         Self { store, codec: PhantomData }

@@ -11,9 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub use self::request::{
-    ChunkPage, ChunkQuery, Freshness, KeyHash, KeyIdentity, Lookup, Request, Response,
-};
+pub use self::request::{ChunkPage, ChunkQuery, Freshness, KeyHash, Lookup, Request, Response};
 use crate::codec::impl_encode;
 use crate::error::{Error, ErrorKind, Result};
 use crate::format::{Format, FormatRange};

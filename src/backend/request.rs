@@ -11,9 +11,9 @@ use crate::ids::{Index, LeaseId, NodeId, Revision};
 use crate::managed_lease::{LeaseOpened, LeaseOpening, LeaseState};
 use crate::membership::MemberList;
 use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, PinnedHistory};
-use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
 use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
+use crate::state_machine::{CommandResponse, KeyIdentity};
 use crate::vec_map::VecMap;
 
 /// A request from a handle to its backend.
@@ -254,20 +254,3 @@ pub struct KeyHash {
 }
 
 impl_encode!(struct KeyHash { current, value, revision, compacted });
-
-/// One generation of a key, as long as it is attached to one lease.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyIdentity {
-    pub key: Bytes,
-    pub create_revision: Revision,
-    pub lease: LeaseId,
-}
-
-impl_encode!(struct KeyIdentity { key, create_revision, lease });
-
-impl KeyIdentity {
-    /// Returns whether a version of the key has this identity. A deletion never has it.
-    pub fn matches(&self, kv: &KeyValue) -> bool {
-        (kv.create_revision(), kv.lease()) == (self.create_revision, self.lease)
-    }
-}

@@ -1,5 +1,6 @@
 //! The guard of everything that is acquired through a wait queue.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -7,11 +8,8 @@ use bytes::Bytes;
 
 use super::wait_queue::{WaitQueueEntry, leave};
 use crate::api::call::{Call, CallContext, Notice};
-use crate::api::txn::Txn;
-use crate::api::{
-    KeyAge, KeyDeletion, SessionRef, Store, Transact, TransactResponse, Transaction, transact,
-};
-use crate::error::{Error, Result};
+use crate::api::{KeyAge, KeyDeletion, SessionRef, Store};
+use crate::error::Result;
 use crate::ids::Revision;
 
 /// The ownership of a [`Lock`](crate::lock::Lock), of an [`RwLock`](crate::lock::RwLock), or of a
@@ -25,31 +23,29 @@ use crate::ids::Revision;
 /// the lock.
 ///
 /// There is one exception: another client can take the lock away, by revoking the lease or deleting
-/// the key. Then only [`txn`](Self::txn) and the [`token`](Self::token) protect the data.
+/// the key. Then only [`store`](Self::store) and the [`token`](Self::token) protect the data.
 ///
 /// The guard does not borrow the session and can outlive it. The lock is lost when the session
 /// ends. Dropping the guard releases the lock in the background.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
-/// use quorate::Op;
-///
 /// let guard = store.lock("stock").acquire(&session).await?;
 /// while !guard.is_lost() {
-///     guard.txn().then(Op::put("shoes", "41")).await?;
+///     guard.store().put("shoes", "41").await?;
 /// }
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug)]
 #[must_use = "if unused, the lock is released immediately"]
 pub struct LockGuard {
     entry: Arc<WaitQueueEntry>,
+    store: Store,
 }
 
 impl LockGuard {
     pub(super) fn new(entry: WaitQueueEntry) -> Self {
-        Self { entry: Arc::new(entry) }
+        Self { store: entry.fenced_store(), entry: Arc::new(entry) }
     }
 
     /// Guards a key that the caller has just created. After an error, the key is deleted.
@@ -83,52 +79,41 @@ impl LockGuard {
         &self.entry.key
     }
 
-    /// Creates a transaction that commits only while the lock is held.
+    /// Returns a *fenced* handle, whose writes commit only while the lock is held.
     ///
-    /// The cluster checks this when it applies the transaction. So if a process loses the lock
-    /// while it is suspended, its transaction writes nothing and fails with
-    /// [`is_lost`](crate::Error::is_lost). If only a condition of the transaction itself does not
-    /// hold, the lock is still held, and the operations of [`or_else`](Txn::or_else) are executed.
+    /// The cluster checks the fence when it applies a write. So if a process loses the lock while
+    /// it is suspended, its write changes nothing and fails with
+    /// [`is_lost`](crate::Error::is_lost). A transaction then runs neither branch.
     ///
-    /// The check counts as two operations and one nesting level towards the limits of a
-    /// transaction.
-    pub fn txn(&self) -> Txn {
-        self.entry.txn()
-    }
-
-    /// Runs a function as a transaction that commits only while the lock is held.
+    /// The handle has the scope and the access of the handle through which the lock was created.
+    /// Its clones have the fence too, and so do its scoped and typed handles, queues and locks.
+    /// They do not keep the lock: after the guard is dropped, their writes fail.
     ///
-    /// This is [`Store::transact`] with the check of [`txn`](Self::txn). If the lock is lost, the
-    /// request fails with [`is_lost`](crate::Error::is_lost) and writes nothing.
+    /// | fenced | not fenced |
+    /// |---|---|
+    /// | every write of keys or attributes, and `compact` | `get`, `range`, watches, other reads |
+    /// | `txn` and `transact`, even if they only read | granting and renewing a lease |
+    /// | acquiring a lock, taking an item, and `revoke` | releasing a guard, closing a session |
+    ///
+    /// A guard that is acquired through a fenced handle has both fences, and is lost when either
+    /// is. Up to 16 guards can be nested this way.
+    ///
+    /// A fenced transaction costs a log entry even if it only reads. It fails with
+    /// [`is_invalid`](crate::Error::is_invalid) if it is `serializable`. So does a transaction that
+    /// lacks the fence of one of its operations.
     ///
     /// ```no_run
-    /// # async fn example(guard: quorate::lock::LockGuard) -> anyhow::Result<()> {
-    /// let sold = guard.transact(async |tx| {
-    ///     let text = tx.get("shoes").await?.unwrap_or_default();
-    ///     let shoes: u32 = serde_json::from_slice(&text)?;
-    ///     anyhow::ensure!(shoes > 0, "sold out");
-    ///     Ok(tx.put("shoes", (shoes - 1).to_string())?)
-    /// });
-    /// sold.await?;
+    /// # async fn example(guard: quorate::lock::LockGuard) -> quorate::Result<()> {
+    /// guard.store().put("shoes", "41").await?;
+    ///
+    /// let orders = guard.store().queue("orders");
+    /// guard.release().await?;
+    /// assert!(orders.enqueue("more shoes").await.unwrap_err().is_lost());
     /// # Ok(())
     /// # }
     /// ```
-    pub fn transact<F, T, E>(
-        &self,
-        body: F,
-    ) -> Transact<impl Future<Output = Result<TransactResponse<T>, E>> + use<F, T, E>>
-    where
-        F: AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
-        E: From<Error>,
-    {
-        transact(&self.entry.store, Some(Arc::clone(&**self.entry)), body)
-    }
-
-    /// Returns the store handle through which the lock was created.
-    ///
-    /// Its requests do not check that the lock is held.
     pub fn store(&self) -> &Store {
-        &self.entry.store
+        &self.store
     }
 
     /// Returns the time until which the guard is valid if its session is not renewed again.
@@ -173,6 +158,12 @@ impl LockGuard {
     /// See [`release`](Self::release).
     pub(super) async fn leave(self, context: &CallContext) -> Result<bool> {
         leave(Arc::clone(&self.entry), Some(self), context).await
+    }
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockGuard").field("entry", &self.entry).finish_non_exhaustive()
     }
 }
 

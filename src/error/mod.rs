@@ -260,6 +260,28 @@ impl Error {
         self.0.outcome == WriteOutcome::Unknown
     }
 
+    /// Returns whether the error is temporary, so that the same work can succeed later.
+    ///
+    /// This covers [`is_timeout`](Self::is_timeout), [`is_unavailable`](Self::is_unavailable),
+    /// [`is_overloaded`](Self::is_overloaded), [`is_no_space`](Self::is_no_space) and
+    /// [`is_lost`](Self::is_lost). After a loss, acquire the guard again first. Before you repeat a
+    /// write, check [`is_unknown`](Self::is_unknown).
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// match store.put("last-seen", "now").await {
+    ///     Err(error) if error.is_transient() => println!("skipped: {error}"),
+    ///     result => drop(result?),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn is_transient(&self) -> bool {
+        use ErrorKind::{Lost, NoSpace, Overloaded, Timeout, Unavailable};
+
+        matches!(self.0.kind, Lost | NoSpace | Overloaded | Timeout | Unavailable)
+    }
+
     /// Returns whether an argument is invalid: the same call always fails.
     pub fn is_invalid(&self) -> bool {
         matches!(self.0.kind, ErrorKind::Invalid | ErrorKind::TooLarge)

@@ -461,7 +461,7 @@ pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction),
 
 /// Decodes the write of a client: a payload without the header.
 ///
-/// The restriction may have up to [`MAX_ITEMS`] attributes and ranges, which limits its memory.
+/// The restriction may have up to [`MAX_ITEMS`] items, which limits its memory.
 pub fn decode_request(body: Bytes) -> Result<(Command, Restriction), Malformed> {
     decode_body(body, MAX_ITEMS)
 }
@@ -471,7 +471,7 @@ pub fn decode_unstamped(payload: &[u8]) -> Option<Command> {
     Some(decode_request(Bytes::copy_from_slice(payload.get(COMMAND_HEADER_BYTES..)?)).ok()?.0)
 }
 
-/// Decodes a command, and a restriction with up to `max_items` attributes and ranges.
+/// Decodes a command, and a restriction with up to `max_items` items.
 fn decode_body(body: Bytes, max_items: usize) -> Result<(Command, Restriction), Malformed> {
     // A transaction can contain `MAX_DEPTH` levels of other ones.
     let mut reader = ByteReader::with_limits(body, MAX_ITEMS, MAX_DEPTH + 1);

@@ -124,6 +124,8 @@ pub enum Rejection {
     ClientWindowFull,
     /// The leases of the clients with one name would have this size, which is above their limit.
     OwnerFull(usize),
+    /// The key of the fence with this token is gone, or no longer has its lease.
+    FenceLost(Revision),
 }
 
 impl_encode!(enum Rejection {
@@ -144,6 +146,7 @@ impl_encode!(enum Rejection {
     15: OriginUnknown,
     16: ClientWindowFull,
     17: OwnerFull(bytes),
+    18: FenceLost(token),
 });
 
 impl Rejection {
@@ -164,6 +167,10 @@ impl From<MemberRejection> for CommandResponse {
     fn from(rejection: MemberRejection) -> Self {
         Self::Rejected(Rejection::Members(Box::new(rejection)))
     }
+}
+
+fn fence_lost_error(token: Revision) -> Error {
+    Error::new(ErrorKind::Lost, format!("the key with token {token} is gone: acquire it again"))
 }
 
 impl From<Rejection> for Error {
@@ -217,6 +224,7 @@ impl From<Rejection> for Error {
                      {MAX_OWNER_BYTES}): revoke some first"
                 ),
             ),
+            Rejection::FenceLost(token) => fence_lost_error(token),
             Rejection::AttributesFull(bytes) => attributes_full_error(bytes),
             Rejection::AttributeChanged => Self::new(
                 ErrorKind::Conflict,

@@ -111,7 +111,7 @@ pub use member::{
     PendingChange, check_joining,
 };
 pub use needed_values::StubSearch;
-pub use restriction::{ClientStamp, Restriction};
+pub use restriction::{ClientStamp, KeyIdentity, Restriction};
 pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
 

@@ -5,8 +5,8 @@
 //! command in its log entry:
 //!
 //! ```text
-//!   | header | command | attributes | lease keys | client stamp |
-//!                      '---- absent if there is no condition ---'
+//!   | header | command | attributes | lease keys | client stamp | fences |
+//!                      '-------- absent if there is no condition --------'
 //! ```
 //!
 //! They are checked after deduplication, so a repeat gets the first response even if a condition no
@@ -23,8 +23,8 @@ use super::lease::Lease;
 use super::queue::ItemName;
 use super::unfinished::LOOKUP_COST;
 use crate::codec::{Encode, impl_encode};
-use crate::ids::Index;
-use crate::mvcc::{MvccView, RangeSet};
+use crate::ids::{Index, LeaseId, Revision};
+use crate::mvcc::{KeyValue, MvccView, RangeSet};
 
 /// The conditions under which a command is applied. The default has none.
 ///
@@ -38,9 +38,28 @@ pub struct Restriction {
     pub lease_keys: Option<RangeSet>,
     /// The client for which a member has proposed the command.
     pub client: Option<ClientStamp>,
+    /// The keys that must still be held (`api/fence.rs`).
+    pub fences: Vec<KeyIdentity>,
 }
 
-impl_encode!(struct Restriction { attributes, lease_keys, client });
+impl_encode!(struct Restriction { attributes, lease_keys, client, fences });
+
+/// One generation of a key, as long as it is attached to one lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyIdentity {
+    pub key: Bytes,
+    pub create_revision: Revision,
+    pub lease: LeaseId,
+}
+
+impl_encode!(struct KeyIdentity { key, create_revision, lease });
+
+impl KeyIdentity {
+    /// Returns whether a version of the key has this identity. A deletion never has it.
+    pub fn matches(&self, kv: &KeyValue) -> bool {
+        (kv.create_revision(), kv.lease()) == (self.create_revision, self.lease)
+    }
+}
 
 /// Identifies a client and one of its writes (`client_origins.rs`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +79,7 @@ impl_encode!(struct ClientStamp { name, owns_all_leases, origin, sequence, water
 
 impl Restriction {
     pub fn is_empty(&self) -> bool {
-        self.attributes.is_empty() && self.lease_keys.is_none() && self.client.is_none()
+        *self == Self::default()
     }
 
     /// Appends the restriction to a payload that ends with its command. An empty one adds nothing.
@@ -75,7 +94,7 @@ impl Restriction {
         self.client.as_ref().is_none_or(|it| it.owns_all_leases || lease.is_owned_by(&it.name))
     }
 
-    /// Checks the attributes, and the leases in all branches. Adds the cost to `examined`.
+    /// Checks fences, attributes, and the leases in all branches. Adds the cost to `examined`.
     pub(super) fn check(
         &self,
         command: &Command,
@@ -83,6 +102,12 @@ impl Restriction {
         view: &MvccView<'_>,
         examined: &mut usize,
     ) -> Result<(), Rejection> {
+        for fence in &self.fences {
+            *examined += LOOKUP_COST;
+            if !view.get(&fence.key).is_some_and(|kv| fence.matches(&kv)) {
+                return Err(Rejection::FenceLost(fence.create_revision));
+            }
+        }
         let released = self.client.as_ref().and_then(|_| command.released_lease());
         // A release skips the check of the access, so check the owner of the lease here.
         if let Some(id) = released

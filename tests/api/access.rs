@@ -206,8 +206,8 @@ fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
         store.delete("rw/".."w0"),
         store.txn().then((Op::put("rw/k", ""), Op::put("no/k", ""))),
         store.txn().then(Op::put("rw/k", "")).or_else(Op::get("no/k")),
-        guard.txn().then(Op::put("no/k", "")),
-        guard.transact(async |tx| tx.get("no/k").await),
+        guard.store().txn().then(Op::put("no/k", "")),
+        guard.store().transact(async |tx| tx.get("no/k").await),
         claimed.ack().then(Op::put("no/k", "")),
     ];
     assert_denied(partly, "");

@@ -76,7 +76,7 @@ fn a_client_keeps_its_lock_and_its_waiting_calls_when_its_member_ends() {
     cluster.crash(member).wait().unwrap();
     let read = client.get("k").serializable().wait().unwrap();
     assert!(read.kv.is_some() && read.header.member != before.member);
-    guard.txn().then(client.queue("q").enqueue("job")).wait().unwrap();
+    guard.store().txn().then(client.queue("q").enqueue("job")).wait().unwrap();
     assert_eq!(item.wait().unwrap().value, "job");
     assert!(!guard.is_lost() && guard.release().wait().unwrap());
 }
@@ -167,7 +167,7 @@ fn a_client_cleans_up_and_ends_with_its_last_handle() {
     let cache = client.cache(..).wait().unwrap();
     let item = begin(client.queue("q").dequeue());
     drop(client);
-    guard.txn().then(Op::put("k", "v")).wait().unwrap();
+    guard.store().txn().then(Op::put("k", "v")).wait().unwrap();
     drop((guard, session, cache, item));
     assert_eq!(dropped.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
     assert_eq!(cluster.store_at(0).range(KeyRange::prefix("l/")).wait().unwrap().count, 0);

@@ -22,6 +22,7 @@ test_both! {
     a_function_commits_only_while_its_lock_is_held,
     a_session_ends_with_its_last_clone_or_when_one_is_closed,
     a_value_is_available_as_text,
+    a_loop_iterates_over_a_range,
 }
 
 const TTL: Duration = Duration::from_secs(60);
@@ -40,7 +41,7 @@ async fn lead_returns_the_error_type_of_its_work(via: Via) {
     let election = store.election("e");
     let missing = cluster.dir(0).join("missing");
     let read = election.lead(TTL, "a", async |lead| {
-        lead.txn().then(Op::put("k", fs::read(&missing)?)).await?;
+        lead.store().txn().then(Op::put("k", fs::read(&missing)?)).await?;
         anyhow::Ok(())
     });
     let error = read.await.unwrap_err();
@@ -98,7 +99,7 @@ async fn lead_is_a_temporary_in_select_and_changes_what_it_captures(
         ended = store.election("e").lead(TTL, "a", async |lead| {
             while let Some(text) = numbers.recv().await {
                 seen.push(serde_json::from_str::<u8>(text)?);
-                lead.txn().then(store.queue("seen").enqueue(text)).await?;
+                lead.store().txn().then(store.queue("seen").enqueue(text)).await?;
             }
             anyhow::Ok(())
         }) => panic!("the channel is open, but the work has ended with {ended:?}"),
@@ -120,7 +121,7 @@ async fn lead_runs_in_a_spawned_task(via: Via) -> anyhow::Result<()> {
     let mut count = 0;
     let owning = tokio::spawn(store.election("e").lead(TTL, "a", async move |lead| {
         while let Some(key) = keys.recv().await {
-            lead.txn().then(Op::put(key, "")).await?;
+            lead.store().txn().then(Op::put(key, "")).await?;
             count += 1;
         }
         anyhow::Ok(count)
@@ -162,17 +163,18 @@ async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()
     let leadership = store.election("e").campaign(&session, "a").await?;
     assert!(queue.is_empty().await?);
 
-    leadership.txn().then(queue.enqueue("a")).await?;
+    leadership.store().txn().then(queue.enqueue("a")).await?;
     let batch = ["b", "c", "d"].map(|job| queue.enqueue(job));
-    let done = leadership.txn().then(batch).then(Op::put("last-run", "1")).await?;
-    let skipped = leadership.txn().when(Compare::absent("last-run")).then(queue.enqueue("x"));
+    let done = leadership.store().txn().then(batch).then(Op::put("last-run", "1")).await?;
+    let skipped =
+        leadership.store().txn().when(Compare::absent("last-run")).then(queue.enqueue("x"));
     assert!(!skipped.await?.succeeded());
-    leadership.transact(async |tx| tx.enqueue(queue.enqueue("e"))).await?;
+    leadership.store().transact(async |tx| tx.enqueue(queue.enqueue("e"))).await?;
 
     // Another member deposes the leader, whose own member may not know that yet.
     stores[1].delete(leadership.key().clone()).await?;
-    assert!(leadership.txn().then(queue.enqueue("x")).await.unwrap_err().is_lost());
-    let late = leadership.transact(async |tx| tx.enqueue(queue.enqueue("x")));
+    assert!(leadership.store().txn().then(queue.enqueue("x")).await.unwrap_err().is_lost());
+    let late = leadership.store().transact(async |tx| tx.enqueue(queue.enqueue("x")));
     assert!(late.await.unwrap_err().is_lost());
     let foreign = stores[1].txn().then(queue.enqueue("x"));
     assert!(foreign.await.unwrap_err().is_invalid());
@@ -195,14 +197,14 @@ async fn a_function_commits_only_while_its_lock_is_held(via: Via) -> anyhow::Res
     let (_cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
     let guard = store.lock("stock").acquire(&session).await?;
-    let sold = guard.transact(async |tx| {
+    let sold = guard.store().transact(async |tx| {
         if tx.get("shoes").await?.is_none() {
             store.put("shoes", "41").await?;
         }
         tx.put("shoes", "40")
     });
     assert_eq!(sold.await?.attempts, 2, "a conflict is not a loss");
-    let late = guard.transact(async |tx| {
+    let late = guard.store().transact(async |tx| {
         store.delete(guard.key().clone()).await?;
         tx.put("shoes", "39")
     });
@@ -236,5 +238,19 @@ async fn a_value_is_available_as_text(via: Via) -> anyhow::Result<()> {
     assert_eq!(kvs[0].value_str()?.parse::<u16>()?, 80);
     let error = kvs[1].value_str().unwrap_err();
     assert!(error.is_undecodable() && error.to_string().contains("\"raw\""), "{error}");
+    Ok(())
+}
+
+async fn a_loop_iterates_over_a_range(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    store.txn().then([Op::put("a", "1"), Op::put("b", "2")]).await?;
+    let mut seen = Vec::new();
+    for kv in store.range(..).await? {
+        seen.push(kv.value_str()?.parse()?);
+    }
+    for kv in store.typed::<u8>().range(..).await? {
+        seen.push(kv.value);
+    }
+    assert_eq!(seen, [1, 2, 1, 2]);
     Ok(())
 }

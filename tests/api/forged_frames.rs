@@ -164,6 +164,23 @@ fn a_client_cannot_use_the_origin_or_the_leases_of_another_name() {
     assert_eq!(value(&cluster.store_at(0), "own/k"), None);
 }
 
+/// REC-50
+#[test]
+fn fences_are_limited_and_reveal_no_other_keys() {
+    let cluster = open(1);
+    let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
+    let origin = forger.open_origin();
+    let mut write = |key: &'static str, count| {
+        let (create_revision, lease) = (Revision::new(2), LeaseId::new(0));
+        let fences = vec![KeyIdentity { key: key.into(), create_revision, lease }; count];
+        let fenced = Restriction { fences, ..Restriction::default() };
+        forger.write(origin, &Command::Put(put("own/k")), &fenced)
+    };
+    assert!(response(write("secret", 1)).unwrap_err().is_permission_denied());
+    assert!(response(write("own/l", 17)).unwrap_err().is_invalid());
+    assert_eq!(rejection(write("own/l", 16)), Rejection::FenceLost(Revision::new(2)));
+}
+
 #[test]
 fn a_lookup_neither_writes_nor_reveals_other_keys() {
     let cluster = open(1);

@@ -43,7 +43,7 @@ fn a_lock_has_one_holder_and_increasing_tokens(via: Via) {
                     let count: u64 =
                         read.map_or(0, |kv| String::from_utf8_lossy(kv.value()).parse().unwrap());
                     let put = Op::put("count", (count + 1).to_string());
-                    guard.txn().then(put).wait().unwrap();
+                    guard.store().txn().then(put).wait().unwrap();
                     inside.store(false, Ordering::SeqCst);
                     match round {
                         0 => drop(guard),

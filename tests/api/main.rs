@@ -29,6 +29,7 @@ mod envelopes;
 mod executors;
 mod failover;
 mod faults;
+mod fences;
 mod first_programs;
 mod forged_frames;
 mod founding;

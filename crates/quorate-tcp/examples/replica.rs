@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use quorate::election::Leadership;
 use quorate::members::MemberInfo;
-use quorate::{Config, KeyRange, KeyValue, Node, Op};
+use quorate::{Config, KeyRange, KeyValue, Node};
 use quorate_tcp::{TcpTransport, Tls};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 use tokio::time::{MissedTickBehavior, interval};
@@ -104,7 +104,7 @@ async fn run_jobs(leadership: &Leadership) -> quorate::Result<()> {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let done = leadership.txn().then(Op::put("last-job", "done")).await?;
+        let done = leadership.store().put("last-job", "done").await?;
         println!("job: {} {}", leadership.token(), done.header.revision);
     }
 }

@@ -250,7 +250,9 @@ impl<M: Method> MethodCall<M> {
     ) -> Result<Steps<M::Response>> {
         match result {
             Ok(response) => {
-                let response = FromResponse::from_response(response?);
+                let response = response?;
+                self.store.scope().fences().try_for_each(|it| it.check_response(&response))?;
+                let response = FromResponse::from_response(response);
                 self.method.finish(&self.store, response.map_err(mark_unknown_if_write::<M>)?)
             }
             Err(RecvError) => {

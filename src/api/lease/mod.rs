@@ -129,7 +129,7 @@ pub(crate) fn revoke(store: &Store, lease: LeaseId) -> Call<RevokeResponse> {
 /// Creates a call that renews a lease once.
 pub(crate) fn keep_alive(store: &Store, lease: LeaseId) -> Call<KeepAliveResponse> {
     Call::new(store, async move |context| {
-        let response = if *context.store.scope() == Scope::default() {
+        let response = if context.store.scope().with_fence(None) == Scope::default() {
             context.submit_write(Request::KeepAlive(lease)).await?
         } else {
             // A shared log entry checks no scope or access, so this renewal has its own entry.

@@ -52,7 +52,7 @@ use crate::state_machine::{Command, CommandResponse};
 /// use quorate::Op;
 ///
 /// let jobs = leadership.store().queue("jobs");
-/// leadership.txn().then(jobs.enqueue("backup")).then(Op::put("last-run", "03:00")).await?;
+/// leadership.store().txn().then(jobs.enqueue("backup")).then(Op::put("last-run", "03:00")).await?;
 /// # Ok(())
 /// # }
 /// ```

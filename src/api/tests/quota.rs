@@ -139,7 +139,7 @@ fn a_full_store_rejects_only_data() {
     store.txn().then((Op::get("a1"), Op::delete("x"))).wait().unwrap();
     // A client can still acquire a lock, which it may need to free memory.
     let guard = store.lock("l").acquire(&session).wait().unwrap();
-    guard.txn().then(Op::delete("a1")).wait().unwrap();
+    guard.store().txn().then(Op::delete("a1")).wait().unwrap();
     store.compact(store.delete("a2").wait().unwrap().header.revision).wait().unwrap();
     guard.release().wait().unwrap();
 }

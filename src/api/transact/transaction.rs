@@ -274,7 +274,7 @@ impl Transaction {
         });
         let txn = TxnCommand { success: success.collect(), ..TxnCommand::default() };
         let freshness = Freshness { serializable: true, ..Freshness::default() };
-        let mut request = TxnRequest::new(&self.store, Ok(txn), freshness, self.timeout);
+        let mut request = TxnRequest::new(&self.store.unfenced(), Ok(txn), freshness, self.timeout);
         Ok(poll_fn(|context| request.poll(context)).await?.responses)
     }
 

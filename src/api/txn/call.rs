@@ -1,11 +1,10 @@
 //! The execution of a transaction, as a read or as a write.
 
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, mem};
 
-use super::{Fence, TxnOp, TxnOps, TxnResponse};
+use super::{TxnOp, TxnOps, TxnResponse};
 use crate::api::Store;
 use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, yield_now};
 use crate::api::kv::write_error;
@@ -25,8 +24,6 @@ pub(crate) struct TxnCall<T, E> {
     pub(super) op: TxnOp<T, E>,
     pub(super) freshness: Freshness,
     pub(crate) timeout: Option<Duration>,
-    /// The lock that must be held when the transaction commits: see `LockGuard::txn`.
-    pub(super) guard: Option<Arc<Fence>>,
     /// `None` before the first call of `wait` or `poll`.
     pub(super) request: Option<TxnRequest>,
 }
@@ -48,7 +45,7 @@ pub(crate) struct TxnMethod {
 }
 
 impl TxnRequest {
-    /// Creates a read if the transaction only reads, and otherwise a write.
+    /// Creates a read if the transaction only reads and has no fence, and otherwise a write.
     ///
     /// An invalid transaction becomes a write, which fails with the error when it starts.
     pub(crate) fn new(
@@ -65,12 +62,12 @@ impl TxnRequest {
         let max_ops = store.limits().max_txn_ops;
         let txn = txn.and_then(|txn| txn.check(max_ops, store.scope().prefix_len()).map(|()| txn));
         match txn {
-            Ok(txn) if txn.is_read_only() => {
+            Ok(txn) if txn.is_read_only() && store.scope().fence().is_none() => {
                 Self::Read(call(store, Read { freshness, ..Read::new(txn) }, timeout))
             }
             Ok(_) if freshness != Freshness::default() => {
-                let text =
-                    "serializable, at_least and max_staleness require a read-only transaction";
+                let text = "serializable, at_least and max_staleness require a read-only \
+                            transaction on a handle that is not fenced";
                 Self::Write(call(
                     store,
                     TxnMethod { txn: Err(Error::invalid(text)), deadline: None },
@@ -119,11 +116,7 @@ impl<T: TxnOps, E: TxnOps> TxnCall<T, E> {
     }
 
     pub(in crate::api) fn to_command(&self) -> Result<TxnCommand> {
-        let txn = self.op.to_command(&self.store)?;
-        match &self.guard {
-            Some(fence) => fence.guard_txn(txn),
-            None => Ok(txn),
-        }
+        self.op.to_command(&self.store)
     }
 
     /// Converts the response to [`to_command`](Self::to_command). Runs its reads without yielding.
@@ -153,10 +146,6 @@ impl<T: TxnOps, E: TxnOps> TxnCall<T, E> {
         &self,
         response: TxnCommandResponse,
     ) -> Result<TxnResponse<T::Response, E::Response>> {
-        let response = match &self.guard {
-            Some(fence) => fence.unwrap_guarded(response)?,
-            None => response,
-        };
         let header = Header::new(&self.store, response.revision);
         let branch = self.op.convert_response(response, &self.store)?;
         Ok(TxnResponse { header, branch })

@@ -5,11 +5,11 @@
 //!
 //! If both branches contain only reads, the transaction is a read: it waits until the state of this
 //! member is recent enough, and then reads on the caller's thread. Every other transaction is a
-//! write, even if the branch that is taken changes nothing.
+//! write, even if the branch that is taken changes nothing. So is every transaction of a fenced
+//! handle, because only the state machine checks fences.
 
 mod call;
 mod compare;
-mod fence;
 mod ops;
 #[cfg(test)]
 mod tests;
@@ -19,7 +19,6 @@ use std::time::Duration;
 pub(crate) use self::call::complete_reads;
 pub(super) use self::call::{TxnCall, TxnRequest};
 pub use self::compare::{Compare, Operand};
-pub(crate) use self::fence::{Fence, FenceChanged};
 pub(super) use self::ops::request_command;
 pub(super) use self::ops::{BranchCommands, BranchOps, BranchResponses, impl_and_as_pair};
 pub use self::ops::{Op, OpResponse, TxnOps};
@@ -44,7 +43,8 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 /// A transaction with only reads and no conditions on attributes is itself a read. It is
 /// linearizable, like a [`Get`](crate::kv::Get). Only such a transaction accepts the options
 /// [`serializable`](Self::serializable), [`at_least`](Self::at_least) and
-/// [`max_staleness`](Self::max_staleness).
+/// [`max_staleness`](Self::max_staleness). On a [fenced](crate::lock::LockGuard::store) handle,
+/// every transaction is a write, with the errors of a write.
 ///
 /// If the future is dropped before it is polled, the transaction is not submitted. If it is dropped
 /// later, the transaction may still take effect, at most once.
@@ -54,7 +54,7 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 /// Errors that are detected before the transaction is submitted:
 ///
 /// - [`is_invalid`](crate::Error::is_invalid) for an empty key, for options that contradict each
-///   other, and for a read option on a transaction that writes.
+///   other, for a read option on a write, and for an operation whose fence the transaction lacks.
 /// - [`is_too_large`](crate::Error::is_too_large) if there are more than `max_txn_ops` conditions
 ///   or operations in a branch, more than 16 levels of nesting, or too many bytes. A nested
 ///   transaction shares the limit with the transaction around it.
@@ -255,8 +255,8 @@ impl<T: TxnOps, E: TxnOps> BranchOps for TxnOp<T, E> {
 impl Txn {
     pub(crate) fn new(store: &Store) -> Self {
         let (op, freshness) = (TxnOp::default(), Freshness::default());
-        let (timeout, guard, request) = (None, None, None);
-        Self { call: TxnCall { store: store.clone(), op, freshness, timeout, guard, request } }
+        let (timeout, request) = (None, None);
+        Self { call: TxnCall { store: store.clone(), op, freshness, timeout, request } }
     }
 }
 
@@ -285,9 +285,9 @@ impl<T: TxnOps, E: TxnOps> Txn<T, E> {
         self,
         change: impl FnOnce(TxnOp<T, E>) -> TxnOp<T2, E2>,
     ) -> Txn<T2, E2> {
-        let TxnCall { store, op, freshness, timeout, guard, request: _ } = self.call;
+        let TxnCall { store, op, freshness, timeout, request: _ } = self.call;
         let (op, request) = (change(op), None);
-        Txn { call: TxnCall { store, op, freshness, timeout, guard, request } }
+        Txn { call: TxnCall { store, op, freshness, timeout, request } }
     }
 
     /// Reads the state of this member as it is, without a request to the leader.

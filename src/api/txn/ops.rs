@@ -261,6 +261,14 @@ pub(in crate::api) fn request_command<R, M: OpMethod<Response = R>>(
             "an operation belongs to a different node than its transaction",
         ));
     }
+    if let Some(fence) = request.store().scope().fence()
+        && !store.scope().fences().any(|it| it == fence)
+    {
+        return Err(Error::invalid(
+            "an operation has a fence that its transaction lacks: create the transaction through \
+             the store of the same guard",
+        ));
+    }
     let text = "an operation was polled before it became part of a transaction";
     let method = request.unsent_method().ok_or_else(|| Error::invalid(text))?;
     method.to_command(request.store().scope())

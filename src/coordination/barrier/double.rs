@@ -232,7 +232,8 @@ impl DoubleBarrierKeys {
             return Ok(false);
         }
         let same = Compare::create_revision(self.ready_key.clone()).equals(ready.create_revision());
-        self.queue.store.txn().when(same).then(Op::delete(self.ready_key.clone())).await?;
+        let store = self.queue.store.unfenced();
+        store.txn().when(same).then(Op::delete(self.ready_key.clone())).await?;
         Ok(true)
     }
 

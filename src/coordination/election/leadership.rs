@@ -9,7 +9,6 @@ use std::task::Poll;
 use super::{is_outranked, outranking_events};
 use crate::api::call::{Call, Notice};
 use crate::api::response::PutResponse;
-use crate::api::txn::Op;
 use crate::api::{IntoBytes, Session};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::wait_queue::{ReadMode, Selection, WaitQueue, WaitQueueEntry, leave};
@@ -21,16 +20,14 @@ use crate::error::Result;
 ///
 /// A leadership has the methods of a [`LockGuard`], with the same guarantees and limits: no other
 /// candidate leads before [`valid_until`](LockGuard::valid_until), and only
-/// [`txn`](LockGuard::txn) and the [`token`](LockGuard::token) protect data from two leaders.
+/// [`store`](LockGuard::store) and the [`token`](LockGuard::token) protect data from two leaders.
 /// Dropping it resigns in the background.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
-/// use quorate::Op;
-///
 /// let leadership = store.election("cron").campaign(&session, "node 3").await?;
 /// while !leadership.is_lost() {
-///     leadership.txn().then(Op::put("last-job", "backup")).await?;
+///     leadership.store().put("last-job", "backup").await?;
 /// }
 /// # Ok(())
 /// # }
@@ -82,16 +79,15 @@ impl Leadership {
     /// unchanged. Otherwise the errors of [`Put`](crate::kv::Put).
     pub fn proclaim(&self, value: impl IntoBytes) -> Call<PutResponse> {
         let entry = Arc::clone(self.guard.entry());
-        let put = Op::put(entry.key.clone(), value).lease(entry.session_ref.lease());
-        let txn = self.txn().then(put);
+        let put = self.store().put(entry.key.clone(), value).lease(entry.session_ref.lease());
         Call::new(&self.queue.store, async move |context| {
-            match context.run(txn).await {
+            match context.run(put).await {
                 // A lease that has expired ends the leadership, even if its keys still exist.
                 Err(error) if error.is_lease_not_found() => {
                     entry.mark_removed();
                     Err(entry.lost_error())
                 }
-                result => result?.branch.unconditional(),
+                result => result,
             }
         })
     }

@@ -50,11 +50,10 @@ use crate::ids::{LeaseId, Revision};
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use quorate::Op;
 /// use std::time::Duration;
 ///
 /// let lead = store.election("cron").lead(Duration::from_secs(10), "node 3", async |leadership| {
-///     leadership.txn().then(Op::put("last-job", "backup")).await
+///     leadership.store().put("last-job", "backup").await
 /// });
 /// lead.await?;
 /// # Ok(())
@@ -196,7 +195,7 @@ impl Election {
     ///
     /// **Use this only if the old process has certainly ended.** If it was only suspended or
     /// disconnected, there are two leaders with the same lease, key and token. Neither detects the
-    /// other, and neither [`txn`](LockGuard::txn) nor the token distinguishes them. If the old
+    /// other, and neither [`store`](LockGuard::store) nor the token distinguishes them. If the old
     /// process may still be running, campaign again instead. The old leadership then ends with its
     /// lease.
     ///

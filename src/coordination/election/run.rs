@@ -28,19 +28,17 @@ impl Election {
     /// node runs, even if the cluster has no majority for hours.
     ///
     /// When `work` returns, the candidate resigns, and `lead` returns the result. The error type is
-    /// the caller's own, such as `anyhow::Error`: see [`WorkError`]. However, a transient error of
-    /// this crate counts as a loss: [`is_lost`](Error::is_lost), [`is_timeout`](Error::is_timeout),
-    /// [`is_unavailable`](Error::is_unavailable), [`is_overloaded`](Error::is_overloaded) and
-    /// [`is_no_space`](Error::is_no_space). Requests in `work` can therefore simply use `?`. To end
-    /// `lead` with such an error, return it inside `Ok`. The node logs these errors at the level
-    /// `warn`, each kind at most once a minute.
+    /// the caller's own, such as `anyhow::Error`: see [`WorkError`]. However, a
+    /// [transient](Error::is_transient) error of this crate counts as a loss. Requests in `work`
+    /// can therefore simply use `?`. To end `lead` with such an error, return it inside `Ok`. The
+    /// node logs these errors at the level `warn`, each kind at most once a minute.
     ///
     /// The compiler cannot infer the error type from `?` alone. Name it once: end the closure with
     /// `anyhow::Ok(())`, or write `async |leadership| -> anyhow::Result<()> { .. }`.
     ///
     /// `work` must be able to continue what an earlier leader has begun. Write shared data through
-    /// [`txn`](crate::lock::LockGuard::txn). The closure can change what it has captured, and these
-    /// changes last from one leadership to the next.
+    /// [`store`](crate::lock::LockGuard::store). The closure can change what it has captured, and
+    /// these changes last from one leadership to the next.
     ///
     /// To stop, drop the future. The candidate then resigns or withdraws in the background.
     ///
@@ -50,6 +48,8 @@ impl Election {
     /// - [`is_invalid`](Error::is_invalid) if the name of the election is empty, the TTL is too
     ///   long or `value` is too large
     /// - [`is_overloaded`](Error::is_overloaded) if the node has too many pending timers
+    /// - [`is_lost`](Error::is_lost) if the election was created through the store of a guard that
+    ///   is lost
     /// - any other error of `work`
     ///
     /// ```no_run
@@ -57,14 +57,13 @@ impl Election {
     /// #     store: quorate::Store, mut files: tokio::sync::mpsc::Receiver<String>,
     /// #     stop: tokio::sync::oneshot::Receiver<()>,
     /// # ) -> anyhow::Result<()> {
-    /// use quorate::Op;
     /// use std::time::Duration;
     ///
     /// let mut imported = 0;
     /// tokio::select! {
     ///     ended = store.election("import").lead(Duration::from_secs(10), "node 3", async |lead| {
     ///         while let Some(path) = files.recv().await {
-    ///             lead.txn().then(Op::put(&path, std::fs::read(&path)?)).await?;
+    ///             lead.store().put(&path, std::fs::read(&path)?).await?;
     ///             imported += 1;
     ///         }
     ///         anyhow::Ok(())
@@ -156,13 +155,12 @@ impl Election {
     ///
     /// ```no_run
     /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// use quorate::Op;
     /// use std::time::Duration;
     ///
     /// let cron = store.election("cron");
     /// cron.lead_blocking(Duration::from_secs(10), "node 3", |leadership| {
     ///     while !leadership.is_lost() {
-    ///         leadership.txn().then(Op::put("last-job", "backup")).wait()?;
+    ///         leadership.store().put("last-job", "backup").wait()?;
     ///     }
     ///     Ok(())
     /// })
@@ -205,13 +203,15 @@ impl Candidate {
         };
         match result.await {
             Ok(Ok(value)) => return Ok(Some(value)),
-            Ok(Err(failure)) => match failure.store_error().filter(|error| can_pass(error)) {
+            Ok(Err(failure)) => match failure.store_error().filter(|error| error.is_transient()) {
                 Some(error) => self.log_error(error),
                 None => return Err(failure),
             },
-            Err(error) if can_pass(&error) => self.log_error(&error),
+            Err(error) if error.is_transient() => self.log_error(&error),
             Err(error) => return Err(error.into()),
         }
+        // No campaign through a handle with a lost fence can succeed.
+        self.election.store.scope().check_fences()?;
         wait_for_timer(&self.election.store, CAMPAIGN_PAUSE).await?;
         Ok(None)
     }
@@ -237,18 +237,6 @@ fn run_blocking<T, E: From<Error>>(
         .unwrap_or_else(|| Err(store.shutdown_error().into()))
 }
 
-/// Returns whether the error is transient, so that the candidate can lead again later.
-fn can_pass(error: &Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::Lost
-            | ErrorKind::NoSpace
-            | ErrorKind::Overloaded
-            | ErrorKind::Timeout
-            | ErrorKind::Unavailable
-    )
-}
-
 impl Leadership {
     /// Runs `work` while this candidate leads, then resigns.
     ///
@@ -261,7 +249,7 @@ impl Leadership {
     ///
     /// A future can only be dropped at an `await`, so the code up to the next `await` still runs,
     /// even if another candidate leads by then. Therefore write shared data through
-    /// [`txn`](crate::lock::LockGuard::txn).
+    /// [`store`](crate::lock::LockGuard::store).
     ///
     /// If the future of `run` is dropped, the leader resigns in the background.
     ///
@@ -276,12 +264,10 @@ impl Leadership {
     ///
     /// ```no_run
     /// # async fn example(leadership: quorate::election::Leadership) -> quorate::Result<()> {
-    /// use quorate::Op;
-    ///
     /// let done = leadership
-    ///     .run(async |lead| lead.txn().then(Op::put("last-job", "backup")).await)
+    ///     .run(async |lead| lead.store().put("last-job", "backup").await)
     ///     .await?;
-    /// assert!(done?.succeeded());
+    /// println!("written at revision {}", done?.header.revision);
     /// # Ok(())
     /// # }
     /// ```

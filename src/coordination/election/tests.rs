@@ -111,7 +111,7 @@ fn resign_deletes_only_the_leaders_own_key() {
     node.take_log();
     assert!(!lead.resign().wait().unwrap());
     assert!(!node.take_log().iter().any(|line| line.starts_with("write")));
-    assert!(lead.txn().then(Op::put("k", "1")).wait().unwrap_err().is_lost());
+    assert!(lead.store().txn().then(Op::put("k", "1")).wait().unwrap_err().is_lost());
     // A key that another client has created stays.
     let lead = elect(&store, &session, "two");
     store.delete(lead.key().clone()).wait().unwrap();
@@ -192,7 +192,7 @@ fn a_leadership_is_resumed_with_its_lease() {
     let election = store.election("e");
     let resumed = election.resume(&new_session, key.clone(), token).wait().unwrap();
     resumed.proclaim("two").wait().unwrap();
-    resumed.txn().then(Op::put("k", "1")).wait().unwrap();
+    resumed.store().txn().then(Op::put("k", "1")).wait().unwrap();
     // `resume` fails with another revision, another key or another lease.
     let other = open_session(&store);
     for refused in [
@@ -220,7 +220,7 @@ fn data_in_the_directory_is_no_candidate() {
     let mut observer = election.observe().wait().unwrap();
     for round in 0..2_u8 {
         let lead = election.campaign(&session, "one").wait_timeout(Duration::ZERO).unwrap();
-        lead.txn().then(Op::put("e/last", vec![round])).wait().unwrap();
+        lead.store().txn().then(Op::put("e/last", vec![round])).wait().unwrap();
         assert_eq!(election.leader().wait().unwrap().unwrap().token, lead.token());
         assert!(!lead.outranked().wait_timeout(Duration::ZERO));
         let resumed = election.resume(&session, lead.key().clone(), lead.token());
@@ -385,7 +385,7 @@ fn run_reports_a_loss_that_the_work_detects_first() {
     let session = open_session(&store);
     let run = elect(&store, &session, "one").run(async |lead: &Leadership| {
         store.delete(lead.key().clone()).await.unwrap();
-        lead.txn().then(Op::put("k", "1")).await
+        lead.store().txn().then(Op::put("k", "1")).await
     });
     assert!(block_on(run).unwrap_err().is_lost());
 }

@@ -32,19 +32,18 @@ use crate::ids::LeaseId;
 /// session blocks until the first guard is released. So two tasks of one process exclude each other
 /// as two processes do, and a task that acquires the lock twice deadlocks.
 ///
-/// To protect data, write it through [`LockGuard::txn`], or send [`LockGuard::token`] to the system
-/// that stores the data, which must reject older tokens. Holding the lock is not enough, because a
-/// process can lose the lock without noticing it, for example while it is suspended.
-/// The [guide](crate::guides::locks_and_elections) explains this with examples.
+/// To protect data, write it through [`LockGuard::store`], or send [`LockGuard::token`] to the
+/// system that stores the data, which must reject older tokens. Holding the lock is not enough,
+/// because a process can lose the lock without noticing it, for example while it is suspended. The
+/// [guide](crate::guides::locks_and_elections) explains this with examples.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use quorate::Op;
 /// use std::time::Duration;
 ///
 /// let session = store.session(Duration::from_secs(10)).await?;
 /// let guard = store.lock("stock").acquire(&session).await?;
-/// guard.txn().then(Op::put("shoes", "41")).await?;
+/// guard.store().put("shoes", "41").await?;
 /// guard.release().await?;
 /// # Ok(())
 /// # }

@@ -17,6 +17,7 @@ use crate::sync::wake_signal::WakeSignal;
 use crate::time::Instant;
 
 mod cancelled;
+mod fenced;
 
 fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -237,7 +238,7 @@ fn a_transaction_commits_only_while_the_lock_is_held() {
     let sessions = [(); 2].map(|()| open_session(&store));
     let guard = acquired(&store, &sessions[0]);
     let put = |guard: &LockGuard, value: &'static str| {
-        guard.txn().then((Op::put("k", value), Op::get("k"))).wait()
+        guard.store().txn().then((Op::put("k", value), Op::get("k"))).wait()
     };
     let done = put(&guard, "1").unwrap();
     let (written, read) = done.branch.then().unwrap();
@@ -247,13 +248,14 @@ fn a_transaction_commits_only_while_the_lock_is_held() {
     );
     assert_eq!(read.kv.unwrap().value(), b"1");
     // If a condition of the caller does not hold, the lock is not lost.
-    let other = guard.txn().when(Compare::absent("k")).then(Op::delete("k")).or_else(Op::get("k"));
+    let other =
+        guard.store().txn().when(Compare::absent("k")).then(Op::delete("k")).or_else(Op::get("k"));
     assert!(block_on(other).unwrap().branch.or_else().unwrap().kv.is_some());
     assert!(!guard.is_lost());
 
     // The key is deleted while the transaction is pending.
     node.set_mode(FakeMode::Hold);
-    let mut late = guard.txn().then(Op::put("k", "2"));
+    let mut late = guard.store().txn().then(Op::put("k", "2"));
     assert!(poll_once(&mut late).is_none());
     let requests = node.take_held();
     node.set_mode(FakeMode::RespondAtOnce);
@@ -294,7 +296,7 @@ fn a_key_that_was_created_again_is_not_held() {
     store.put(guard.key().clone(), "").wait().unwrap();
     assert!(guard.is_lost());
     notify_and_poll(&node, &mut lost).unwrap();
-    assert!(guard.txn().then(Op::put("k", "1")).wait().unwrap_err().is_lost());
+    assert!(guard.store().txn().then(Op::put("k", "1")).wait().unwrap_err().is_lost());
     assert!(!guard.release().wait().unwrap());
     assert_eq!(keys(&store).len(), 1, "the release does not delete the new key");
 }
@@ -336,7 +338,7 @@ fn errors_name_the_lock_and_the_cause() {
     let held = format!("\"l\" is held by member \"a\" (lease {lease}, token {token})");
     assert!(acquire(&sessions[1]).ends_with(&format!("{held}; waiting callers: 1")));
     drop(sessions);
-    let error = guard.txn().then(Op::put("k", "v")).wait().unwrap_err().to_string();
+    let error = guard.store().txn().then(Op::put("k", "v")).wait().unwrap_err().to_string();
     assert!(error.starts_with("\"l\" is no longer held, because its session has ended"), "{error}");
 }
 
@@ -370,7 +372,7 @@ fn data_in_the_directory_blocks_no_entry() {
         let guard = lock.acquire(&session).wait_timeout(Duration::ZERO).unwrap();
         let data = ["l/shoes", "l/41", "l/2024-10-15", "l/read/5", "l/"];
         for key in data {
-            guard.txn().then(Op::put(key, "41")).wait().unwrap();
+            guard.store().txn().then(Op::put(key, "41")).wait().unwrap();
         }
         assert!(guard.release().wait().unwrap());
         assert!(lock.try_acquire(&session).wait().unwrap().is_some());
@@ -412,7 +414,7 @@ fn a_key_without_its_lease_holds_nothing() {
     let sessions = [(); 2].map(|()| open_session(&store));
     let first = acquired(&store, &sessions[0]);
     node.set_mode(FakeMode::Hold);
-    let mut late = first.txn().then(Op::put("k", "1"));
+    let mut late = first.store().txn().then(Op::put("k", "1"));
     assert!(poll_once(&mut late).is_none());
     let requests = node.take_held();
     node.set_mode(FakeMode::RespondAtOnce);
@@ -434,7 +436,7 @@ fn a_scoped_lock_is_within_its_prefix() {
     let guard = scoped.lock("l").acquire(&session).wait().unwrap();
     assert!(guard.key().starts_with(b"l/"));
     assert_eq!(store.range(KeyRange::prefix("t/l/")).wait().unwrap().count, 1);
-    guard.txn().then(Op::put("k", "1")).wait().unwrap();
+    guard.store().txn().then(Op::put("k", "1")).wait().unwrap();
     assert!(store.get("t/k").wait().unwrap().kv.is_some());
     let _other = acquired(&store, &session);
 }
@@ -504,7 +506,7 @@ fn calls_and_guards_can_move_to_other_threads() {
     movable(&lock.acquire(&session));
     let guard = acquired(&store, &session);
     shared(&guard);
-    movable(&guard.txn().then(Op::put("a", "1")));
+    movable(&guard.store().txn().then(Op::put("a", "1")));
     let lead = election.campaign(&session, "x").wait().unwrap();
     shared(&lead);
     movable(&election.observe().wait().unwrap());

@@ -144,7 +144,8 @@ impl Ack {
     /// Adds operations to the transaction that deletes the item.
     ///
     /// They commit only together with the deletion. So the effects of an item on this store happen
-    /// exactly once.
+    /// exactly once. To add an operation of a [fenced](LockGuard::store) handle, claim the item
+    /// through that handle.
     pub fn then<T: TxnOps>(self, ops: T) -> Ack<T> {
         let timeout = self.call.txn.call.timeout;
         let mut ack = Ack::new(self.call.claimed, ops);
@@ -155,7 +156,7 @@ impl Ack {
 
 impl<T: TxnOps> Ack<T> {
     fn new(claimed: ClaimedItem, ops: T) -> Self {
-        let txn = claimed.guard.txn();
+        let txn = claimed.guard.store().txn();
         let [item, claim] = [&claimed.item_key, claimed.guard.key()].map(Op::delete);
         Self { call: AckCall { txn: txn.then((item, claim, ops)), claimed } }
     }

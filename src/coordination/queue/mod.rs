@@ -18,7 +18,7 @@ pub use self::claimed_item::{Ack, AckResponse, ClaimedItem};
 pub use self::typed::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
 use crate::api::call::{Call, CallContext};
 use crate::api::queue::{SharedQueue, TakeRequest};
-use crate::api::{Enqueue, IntoBytes, QueueItem, Session, SessionRef, Store};
+use crate::api::{Enqueue, IntoBytes, QueueItem, Session, SessionRef, Store, run_fenced};
 use crate::error::Result;
 
 /// The end of the error "the deadline passed before ..", for calls that wait for an item.
@@ -231,9 +231,9 @@ impl Queue {
     ) -> Call<T> {
         let (queue, request) = (Arc::clone(&self.shared), TakeRequest::default());
         let outcome_unknown = Arc::clone(&request.outcome_unknown);
-        let steps = async move |_: CallContext| {
+        let steps = async move |context: CallContext| {
             queue.check_name()?;
-            take(queue, request).await
+            run_fenced(&context.store, take(queue, request)).await
         };
         Call::new(&self.shared.store, steps)
             .waits_until(goal)

@@ -24,7 +24,7 @@ use crate::error::Result;
 /// together. The lock is not re-entrant, not even for readers: a reader that acquires it a second
 /// time deadlocks if a writer has requested it in between.
 ///
-/// As with a [`Lock`](crate::lock::Lock), write the protected data through [`LockGuard::txn`], or
+/// As with a [`Lock`](crate::lock::Lock), write the protected data through [`LockGuard::store`], or
 /// send the token to the system that stores the data. All methods have the errors of
 /// [`Lock::acquire`](crate::lock::Lock::acquire). If a call is dropped or times out, the caller
 /// leaves the wait queue in the background.
@@ -39,7 +39,7 @@ use crate::error::Result;
 /// let read_guard = stock.read(&session).await?;
 /// read_guard.release().await?;
 /// let write_guard = stock.write(&session).await?;
-/// write_guard.txn().then(quorate::Op::put("shoes", "41")).await?;
+/// write_guard.store().put("shoes", "41").await?;
 /// # Ok(())
 /// # }
 /// ```

@@ -20,7 +20,7 @@ fn readers_and_writers_have_separate_directories() {
     assert!(block_on(lock.try_read(&session)).unwrap().is_none());
     block_on(session.close()).unwrap();
     assert!(writer.is_lost());
-    let lost = block_on(writer.txn().then(Op::put("k", "v"))).unwrap_err();
+    let lost = block_on(writer.store().txn().then(Op::put("k", "v"))).unwrap_err();
     assert!(lost.is_lost() && !lost.is_unknown(), "{lost}");
     let over = open_session(&store);
     assert!(block_on(store.rw_lock("").read(&over)).unwrap_err().is_invalid());

@@ -25,7 +25,7 @@ fn a_released_permit_goes_to_the_next_caller() {
     assert!(notify_and_poll(&node, &mut third).is_none());
     assert!(block_on(first.release()).unwrap());
     let third = notify_and_poll(&node, &mut third).unwrap().unwrap();
-    block_on(third.txn().then(Op::put("k", "v"))).unwrap();
+    block_on(third.store().txn().then(Op::put("k", "v"))).unwrap();
     drop(second);
     assert!(block_on(semaphore.try_acquire(&session)).unwrap().is_some());
     block_on(session.close()).unwrap();

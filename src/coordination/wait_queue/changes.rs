@@ -5,9 +5,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use super::{WaitQueueEntry, is_entry_of_any_wait_queue};
-use crate::api::txn::FenceChanged;
 use crate::api::watch::{Watch, Watcher};
-use crate::api::{Event, KeyRange, Store};
+use crate::api::{Event, FenceChanged, KeyRange, Store};
 use crate::error::Result;
 use crate::ids::Revision;
 

@@ -7,8 +7,7 @@ use bytes::Bytes;
 
 use super::view::{EntryQuery, ReadMode, WaitQueueReader, WaitQueueView};
 use crate::api::call::CallContext;
-use crate::api::txn::Fence;
-use crate::api::{KeyAge, KeyDeletion, SessionRef, Store, TrackedTxn};
+use crate::api::{Fence, KeyAge, KeyDeletion, SessionRef, Store, TrackedTxn};
 use crate::coordination::guard::LockGuard;
 use crate::error::Result;
 use crate::ids::Revision;

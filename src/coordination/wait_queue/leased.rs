@@ -23,7 +23,7 @@ use super::{
 use crate::api::call::{Call, CallContext};
 use crate::api::{
     Branch, Compare, Event, Header, KeyAge, KeyDeletion, KeyRange, KeyValue, Op, Put, Store,
-    TrackedTxn,
+    TrackedTxn, run_fenced,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
@@ -82,7 +82,8 @@ pub(in crate::coordination) fn wait_with_lease(
 ) -> Call<LeasedKey> {
     let queue = WaitQueue::new(store, name);
     let call = Call::new(store, async move |context| {
-        LeasedEntry::enter(queue?, lease, value, &context).await?.wait_turn(&context).await
+        let entry = LeasedEntry::enter(queue?, lease, value, &context).await?;
+        run_fenced(&context.store, entry.wait_turn(&context)).await
     });
     ContenderQuery::new(store, name, Sharing::Permits(1)).explain(call, lease)
 }

@@ -113,7 +113,7 @@ impl WaitQueueReader<'_> {
             (self.store.limits().max_txn_ops, None, Vec::new());
         while !ranges.is_empty() {
             let rest = ranges.split_off(max_ops.clamp(1, ranges.len()));
-            let txn = self.store.txn().then(std::mem::replace(&mut ranges, rest));
+            let txn = self.store.unfenced().txn().then(std::mem::replace(&mut ranges, rest));
             let done = match self.mode {
                 ReadMode::Linearizable(context) => context.run(txn).await?,
                 ReadMode::Serializable(context) => context.run(txn.serializable()).await?,

@@ -4,6 +4,7 @@ use super::*;
 use crate::format::{Format, FormatRange};
 use crate::mvcc::RangeSet;
 use crate::mvcc::tests::fixtures::assert_fixture;
+use crate::state_machine::KeyIdentity;
 use crate::state_machine::queue::ClaimTag;
 use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand};
 use crate::test_effort::proptest_cases;
@@ -188,8 +189,13 @@ fn member_samples() -> Vec<Command> {
     changes.into_iter().map(Box::new).map(Command::ChangeMembers).chain(others).collect()
 }
 
-fn restriction_samples() -> [Restriction; 4] {
+fn restriction_samples() -> [Restriction; 5] {
     let none = Restriction::default;
+    let fence = KeyIdentity {
+        key: "l/7".into(),
+        create_revision: Revision::new(3),
+        lease: LeaseId::new(7),
+    };
     let mut keys = RangeSet::default();
     [KeyRange::key("a"), KeyRange::from("c"..)].iter().for_each(|range| keys.insert(range));
     let attributes = vec![("a".into(), None), (Bytes::new(), Some("b".into()))];
@@ -202,7 +208,8 @@ fn restriction_samples() -> [Restriction; 4] {
         Restriction { attributes: attributes.clone(), ..none() },
         // An invalid stamp must not halt the members.
         Restriction { client: stamp("", u64::MAX), ..none() },
-        Restriction { attributes, lease_keys: Some(keys), client: stamp("app", 7) },
+        Restriction { attributes, lease_keys: Some(keys), client: stamp("app", 7), ..none() },
+        Restriction { fences: vec![fence], ..none() },
     ]
 }
 

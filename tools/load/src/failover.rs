@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate::election::Leadership;
-use quorate::{KeyRange, Op, Session, Store};
+use quorate::{KeyRange, Session, Store};
 
 use crate::BoxResult;
 use crate::bench::Bench;
@@ -32,7 +32,7 @@ fn campaign(store: &Store) -> quorate::Result<(Session, Leadership)> {
 /// Wins the election, writes a key as its leader, and returns the time when the write completed.
 fn lead_and_write(store: &Store) -> quorate::Result<Instant> {
     store.election(ELECTION).lead_blocking(Duration::ZERO, "", |leadership| {
-        leadership.txn().then(Op::put(LEADER_KEY, "x")).wait()?;
+        leadership.store().put(LEADER_KEY, "x").wait()?;
         Ok(Instant::now())
     })
 }
@@ -84,7 +84,7 @@ impl Bench {
             let survivors = bench.cluster.stores_except(leader);
             let (_session, leadership) = campaign(&bench.cluster.store(leader)?)?;
             let written = start_candidates(survivors)?;
-            leadership.txn().then(Op::put(LEADER_KEY, "x")).wait()?;
+            leadership.store().put(LEADER_KEY, "x").wait()?;
             let begun = bench.cluster.isolate(leader)?;
             Ok(written.recv_timeout(FAILOVER_TIMEOUT)?? - begun)
         })

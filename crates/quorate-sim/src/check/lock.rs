@@ -39,7 +39,7 @@ impl QueueName {
         [&self.0[..], b"/"].concat().into()
     }
 
-    /// Returns the key that the holders write in their guarded transactions.
+    /// Returns the key that the holders write through their fenced handles.
     pub fn fenced_key(&self) -> Bytes {
         [b"k/fenced/", &self.0[..]].concat().into()
     }
@@ -92,7 +92,7 @@ pub struct WaitQueues {
     writes: BTreeMap<Bytes, GuardedWrite>,
 }
 
-/// A write in a guarded transaction.
+/// A write through a fenced handle.
 #[derive(Clone, Debug)]
 struct GuardedWrite {
     name: QueueName,

@@ -251,7 +251,7 @@ fn nearly_full_disks_recover_after_a_deletion() {
         let job = store.queue("jobs").claim(&session).wait().unwrap();
         job.ack().then(Op::put("result", "ok")).wait().unwrap();
         let guard = store.lock("cleanup").acquire(&session).wait().unwrap();
-        guard.txn().then(Op::delete(KeyRange::prefix("data/0/"))).wait().unwrap();
+        guard.store().txn().then(Op::delete(KeyRange::prefix("data/0/"))).wait().unwrap();
         assert!((0..filled / 4).all(|at| put(format!("more/{at}"))), "seed {seed}");
         it.finish();
     }

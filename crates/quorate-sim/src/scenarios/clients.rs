@@ -157,7 +157,7 @@ fn a_session_outlives_a_member_that_fails_in_any_way() {
             fault(&scenario, member).unwrap();
             scenario.run(session.ttl() * 2);
             assert!(!guard.is_lost(), "fault {number}, at the leader: {is_leader}");
-            scenario.wait(guard.txn().then(Op::put("k", "1"))).unwrap();
+            scenario.wait(guard.store().txn().then(Op::put("k", "1"))).unwrap();
         }
     }
 }

@@ -159,7 +159,7 @@ fn a_candidate_leads_again_after_30_s_without_a_majority() {
                 let work = async |leadership: &Leadership| {
                     tokens.lock().push(leadership.token());
                     loop {
-                        leadership.txn().then(Op::put("leader", name.clone())).await?;
+                        leadership.store().txn().then(Op::put("leader", name.clone())).await?;
                         clock.sleep(Duration::from_millis(100)).await;
                     }
                 };
@@ -190,7 +190,7 @@ fn a_blocking_candidate_leads_again_after_30_s_without_a_majority() {
             if terms == 1 {
                 isolate_all(&cluster);
                 while !leadership.is_lost() {
-                    leadership.txn().then(Op::put("leader", "")).wait()?;
+                    leadership.store().txn().then(Op::put("leader", "")).wait()?;
                 }
             }
             Ok::<_, quorate::Error>(terms)

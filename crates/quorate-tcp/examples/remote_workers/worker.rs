@@ -120,7 +120,7 @@ async fn use_lock(
     let guard = store.lock("work/lock").acquire(session).await?;
     let token = guard.token();
     let write = async |step: u8| {
-        let done = guard.txn().then(Op::put(format!("work/writes/{token}-{step}"), "")).await;
+        let done = guard.store().put(format!("work/writes/{token}-{step}"), "").await;
         let outcome = outcome(done.as_ref().map(|it| it.header.revision.get()));
         println!("write {number} {token} {step} {outcome}");
         done.map(drop)

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use crate::backend::{
-    ChunkPage, ChunkQuery, Freshness, KeyHash, KeyIdentity, Limits, Lookup, Response,
-};
+use crate::backend::{ChunkPage, ChunkQuery, Freshness, KeyHash, Limits, Lookup, Response};
 use crate::error::{Error, ErrorKind};
 use crate::format::{Format, FormatRange};
 use crate::ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
@@ -16,7 +14,7 @@ use crate::mvcc::{
 use crate::remote::{ClientFrame, MemberFrame, MemberMessage, RelayedWrite, whole_frame};
 use crate::state_machine::lease::{LeaseFilter, LeasePage, LeaseTerms};
 use crate::state_machine::txn::{OpCommandResponse, TxnCommand, TxnCommandResponse};
-use crate::state_machine::{CommandResponse, LeaseKeys, MemberRejection, Rejection};
+use crate::state_machine::{CommandResponse, KeyIdentity, LeaseKeys, MemberRejection, Rejection};
 use crate::transport::Lane;
 
 const REVISION: Revision = Revision::new(300);
@@ -174,6 +172,7 @@ fn rejections() -> Vec<Rejection> {
         Rejection::AttributesFull(1),
         Rejection::TooManyCompared,
         Rejection::AttributeChanged,
+        Rejection::FenceLost(Revision::new(3)),
         Rejection::LeaseDenied(LEASE),
         Rejection::OriginUnknown,
         Rejection::ClientWindowFull,

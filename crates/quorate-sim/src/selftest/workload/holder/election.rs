@@ -63,7 +63,7 @@ impl LeaderWork {
             self.checks
                 .record(|it| it.wait_queues.begin_write(&self.name, mode, token, value.clone()));
             let put = Op::put(self.name.fenced_key(), value.clone());
-            let done = leadership.txn().then(put).timeout(self.timeout).await;
+            let done = leadership.store().txn().then(put).timeout(self.timeout).await;
             let outcome = match done {
                 Ok(done) => Some(done.succeeded()),
                 Err(error) => (!error.is_unknown()).then_some(false),

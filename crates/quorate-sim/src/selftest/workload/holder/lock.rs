@@ -12,7 +12,7 @@ use crate::check::lock::{HoldMode, QueueName};
 use crate::coverage::RarePath;
 use crate::selftest::holder_checks::{Guard, QueueGuard};
 use crate::selftest::workload::waker::with_timeout;
-use quorate::{Error, Op};
+use quorate::Error;
 
 /// A guard that a client holds, and whether the guard was lost at the last check.
 pub(super) struct HeldGuard {
@@ -130,10 +130,9 @@ impl Holder {
         let was_known_lost = guarded.guard.is_lost();
         let HeldGuard { name, mode, .. } = guarded;
         self.checks.record(|it| it.wait_queues.begin_write(name, *mode, token, value.clone()));
-        let put = Op::put(guarded.name.fenced_key(), value.clone());
-        let call = guarded.guard.txn().then(put).timeout(self.workload.timeout);
-        let (outcome, is_lost) = match call.await {
-            Ok(done) => (Some(done.succeeded()), false),
+        let put = guarded.guard.store().put(guarded.name.fenced_key(), value.clone());
+        let (outcome, is_lost) = match put.timeout(self.workload.timeout).await {
+            Ok(_) => (Some(true), false),
             Err(error) => ((!error.is_unknown()).then_some(false), error.is_lost()),
         };
         if let Some(written) = outcome {

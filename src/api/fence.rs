@@ -1,41 +1,72 @@
-//! Keys that a session holds, and the transactions that commit only while it does.
+//! Keys that a session holds, and the handles that write only while it does.
+//!
+//! A fence is part of the [`Scope`](super::Scope) of a handle, so every derived handle has it.
+//! `encode_command` adds it to the restriction of a command, which the state machine checks.
 
 use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::Txn;
 use crate::api::call::{Notice, PendingResponse};
 use crate::api::watch::Watcher;
 use crate::api::{SessionRef, Store};
-use crate::backend::KeyIdentity;
+use crate::backend::Response;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
-use crate::mvcc::{KeyRange, KeyValue};
-use crate::state_machine::txn::{
-    CompareCondition, CompareOperator, CompareTarget, OpCommand, OpCommandResponse, TxnCommand,
-    TxnCommandResponse,
-};
+use crate::mvcc::KeyValue;
+use crate::state_machine::{CommandResponse, KeyIdentity, Rejection};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::waker_set::{WakerSet, WakerSlot};
+
+/// The maximum number of fences of a handle. Each one costs a lookup for every write.
+const MAX_FENCES: usize = 16;
+
+/// Fails if a handle or a command would have too many fences.
+pub(super) fn check_fence_count(count: usize) -> Result<()> {
+    if count <= MAX_FENCES {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "too many nested guards: {count} (limit {MAX_FENCES}): acquire some of them through a \
+         handle that is not fenced"
+    )))
+}
+
+/// Runs steps that wait for other clients. Drops them and fails when a fence of `store` is lost.
+pub(crate) async fn run_fenced<T>(
+    store: &Store,
+    steps: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let (mut steps, mut fence) = (pin!(steps), store.scope().fence().map(|it| (it, it.lost())));
+    poll_fn(|context| {
+        if let Some((fence, lost)) = &mut fence
+            && Pin::new(lost).poll(context).is_ready()
+        {
+            return Poll::Ready(Err(fence.lost_error()));
+        }
+        steps.as_mut().poll(context)
+    })
+    .await
+}
 
 /// One generation of a key on the lease of a session, such as the key of a lock.
 ///
 /// Its holder can ask without I/O whether it is lost. A node reads its own state for that. A client
 /// has a pending request, to which its member responds when the key is gone.
 pub(crate) struct Fence {
+    /// The handle through which the key was created.
     pub(crate) store: Store,
     pub(crate) session_ref: SessionRef,
     /// Without the prefix of the store handle.
     pub(crate) key: Bytes,
     /// With the prefix of the store handle.
-    identity: KeyIdentity,
+    pub(super) identity: KeyIdentity,
     /// Whether the key is known to be gone or is being deleted. Never becomes false again.
     is_removed: AtomicBool,
     /// The tasks to wake when `is_removed` becomes true, or when the member responds.
@@ -54,13 +85,14 @@ enum KeyLookup {
 impl Fence {
     /// Creates the fence of a key whose creation the handle has seen.
     ///
-    /// Fails on a client that has too many pending requests.
+    /// Fails if the handle has too many fences, or if a client has too many pending requests.
     pub(crate) fn new(
         store: &Store,
         session_ref: SessionRef,
         key: Bytes,
         create_revision: Revision,
     ) -> Result<Self> {
+        check_fence_count(store.scope().fences().count() + 1)?;
         let (full_key, lease) = (store.scope().full_key(key.clone())?, session_ref.lease());
         let identity = KeyIdentity { key: full_key, create_revision, lease };
         let lookup = store.monitor_key(&identity)?.map(|it| Mutex::new(KeyLookup::Pending(it)));
@@ -96,12 +128,15 @@ impl Fence {
         self.identity.matches(kv)
     }
 
-    /// Returns whether the key is lost: its session has ended or it is gone.
+    /// Returns whether the key is lost: it is gone, or its session or an outer fence has ended.
     ///
     /// The check of the session is exact. The check of the key uses the state of a member, which
     /// may be old.
     pub(crate) fn is_lost(&self) -> bool {
-        self.is_removed() || self.session_ref.is_lost() || !self.key_exists()
+        self.is_removed()
+            || self.session_ref.is_lost()
+            || !self.key_exists()
+            || self.outer().is_some_and(|outer| outer.is_lost())
     }
 
     fn key_exists(&self) -> bool {
@@ -126,11 +161,15 @@ impl Fence {
     ///
     /// This needs no I/O. After the key is lost, the returned time is never in the future.
     pub(crate) fn valid_until(&self) -> Instant {
-        self.session_ref.valid_until(|| self.is_lost())
+        let own = self.session_ref.valid_until(|| self.is_lost());
+        self.outer().map_or(own, |outer| own.min(outer.valid_until()))
     }
 
     /// Returns the error for operations after the loss.
     pub(crate) fn lost_error(&self) -> Error {
+        if let Err(error) = self.store.scope().check_fences() {
+            return error;
+        }
         let key = self.key.escape_ascii().to_string();
         let name = key.rsplit_once('/').map_or(&*key, |(name, _)| name);
         let failure = self.lookup.as_ref().and_then(|lookup| lookup.lock().failure());
@@ -151,6 +190,7 @@ impl Fence {
             fence: Arc::clone(self),
             removal_waker: WakerSlot::new(&self.removal_wakers),
             watcher: self.lookup.is_none().then(watch).transpose()?,
+            outer_lost: self.outer().map(Self::lost),
         })
     }
 
@@ -172,51 +212,37 @@ impl Fence {
         })
     }
 
-    /// Creates a transaction that commits only while the key is held.
-    pub(crate) fn txn(self: &Arc<Self>) -> Txn {
-        let mut txn = self.store.txn();
-        txn.call.guard = Some(Arc::clone(self));
-        txn
+    /// Returns a handle whose writes commit only while the key is held.
+    pub(crate) fn fenced_store(self: &Arc<Self>) -> Store {
+        self.store.with_scope(self.store.scope().with_fence(Some(Arc::clone(self))))
     }
 
-    /// Returns a transaction that runs `txn` only while the key is held.
-    ///
-    /// Fails if the key is known to be lost.
-    pub(in crate::api) fn guard_txn(&self, txn: TxnCommand) -> Result<TxnCommand> {
-        if self.is_lost() {
-            return Err(self.lost_error());
-        }
-        let condition = |target| {
-            let range = KeyRange::key(self.identity.key.clone());
-            CompareCondition { range, operator: CompareOperator::Equal, target }
-        };
-        let compares = vec![
-            condition(CompareTarget::CreateRevision(self.identity.create_revision)),
-            condition(CompareTarget::Lease(self.identity.lease)),
-        ];
-        Ok(TxnCommand { compares, success: vec![OpCommand::Txn(txn)], failure: Vec::new() })
+    /// Returns the fence of the handle through which the key was created.
+    pub(super) fn outer(&self) -> Option<&Arc<Self>> {
+        self.store.scope().fence()
     }
 
-    /// Returns the response to the transaction that was passed to [`guard_txn`](Self::guard_txn).
-    ///
-    /// Fails if the key was lost, so that the transaction did not run.
-    pub(in crate::api) fn unwrap_guarded(
-        &self,
-        response: TxnCommandResponse,
-    ) -> Result<TxnCommandResponse> {
-        let revision = response.revision;
-        match response.responses.into_iter().next() {
-            Some(OpCommandResponse::Txn(inner)) => Ok(TxnCommandResponse { revision, ..inner }),
-            _ if !response.succeeded => {
+    /// Fails if the cluster has rejected a write because of this fence, and records the loss.
+    pub(super) fn check_response(&self, response: &Response) -> Result<()> {
+        match response {
+            Response::Applied(CommandResponse::Rejected(Rejection::FenceLost(token)))
+                if *token == self.token() =>
+            {
                 self.mark_removed();
                 Err(self.lost_error())
             }
-            _ => {
-                Err(Error::corrupt("a guarded transaction has no response").with_unknown_outcome())
-            }
+            _ => Ok(()),
         }
     }
 }
+
+impl PartialEq for Fence {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for Fence {}
 
 impl fmt::Debug for Fence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -259,13 +285,17 @@ pub(crate) struct FenceChanged {
     removal_waker: WakerSlot,
     /// `None` on a client.
     watcher: Option<Watcher>,
+    outer_lost: Option<Notice>,
 }
 
 impl Future for FenceChanged {
     type Output = Result<()>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
-        let Self { fence, removal_waker, watcher } = self.get_mut();
+        let Self { fence, removal_waker, watcher, outer_lost } = self.get_mut();
+        if outer_lost.as_mut().is_some_and(|lost| Pin::new(lost).poll(context).is_ready()) {
+            fence.mark_removed();
+        }
         // Set the waker first. Otherwise the key could be lost unnoticed after the check.
         removal_waker.set(context.waker());
         match watcher {

@@ -126,6 +126,8 @@ impl Healing {
                 return Err(Error::new(ErrorKind::Removed, text));
             }
         };
+        // The recorded address may be that of a copy, so the node claims its own again.
+        node.cx.is_announced = false;
         self.is_marking = true;
         node.cx.push(mark);
         Ok(cause)

@@ -219,7 +219,10 @@ impl Context {
     /// Adopts the current members, and passes the other ones to the transport.
     pub fn update_peers(&mut self, members: &Membership) {
         self.peers.update(members);
-        if let Some(own) = self.peers.by_id.get(&self.identity.node) {
+        let NodeIdentity { node, boot, .. } = self.identity;
+        // A copy of the directory that has taken over runs at an address of its own.
+        let is_superseded = members.get(node).is_some_and(|own| boot.contradicts(own.boot));
+        if let Some(own) = self.peers.by_id.get(&node).filter(|_| !is_superseded) {
             self.recorded_address.clone_from(&own.address);
         }
         self.publish_peers();

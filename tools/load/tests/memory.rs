@@ -54,10 +54,13 @@ fn key(number: u64) -> String {
     format!("tenant/{number:06}/config")
 }
 
-/// Returns the resident memory of this process in bytes.
+/// Returns the resident memory of this process in bytes, without the pages of files.
+///
+/// The system loads the code of the program on first use, in amounts that vary from run to run.
 fn resident() -> u64 {
     let status = std::fs::read_to_string("/proc/self/statm").unwrap();
-    status.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 4096
+    let pages = |field| status.split_whitespace().nth(field).unwrap().parse::<u64>().unwrap();
+    (pages(1) - pages(2)) * 4096
 }
 
 /// Each of the watchers in one set has its own key.

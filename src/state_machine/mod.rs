@@ -79,6 +79,7 @@ mod lease_keys;
 mod member;
 mod needed_values;
 pub mod queue;
+pub mod reserved;
 mod response_codec;
 mod restriction;
 mod state_snapshot;

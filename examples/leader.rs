@@ -5,7 +5,7 @@
 //! ```
 //!
 //! [`run_jobs`] is the part to copy. Every scheduler passes it to
-//! [`quorate::election::Election::lead_blocking`], and the leader runs the pending jobs. It marks
+//! [`quorate::election::Election::lead`], and the leader runs the pending jobs. It marks
 //! each job as done in a transaction that commits only while it is the leader. After a third of the
 //! jobs, the node of the first leader is dropped without warning, and another scheduler continues.
 //!
@@ -78,8 +78,8 @@ fn main() -> Result<(), BoxError> {
     for (name, node) in running() {
         let (store, sender) = (node.store(), sender.clone());
         schedulers.push(thread::spawn(move || {
-            let work = |leadership: &Leadership| run_jobs(&store, leadership, name, &sender);
-            let done = store.election("scheduler").lead_blocking(TTL, name, work);
+            let work = async |leadership| run_jobs(&store, &leadership, name, &sender);
+            let done = store.election("scheduler").lead(name, work).ttl(TTL).wait();
             done.inspect_err(|e| println!("{name}: {e}"))
         }));
     }

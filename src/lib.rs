@@ -153,6 +153,8 @@
 //!   [`Store::semaphore`]
 //! - Elect a leader: [`Store::election`], [`Election::lead`](election::Election::lead),
 //!   [`Election::observe`](election::Election::observe)
+//! - Keep a role across losses, observe it, and stop in order: [`RoleLoop`](role::RoleLoop),
+//!   [`Lock::hold`](lock::Lock::hold)
 //! - Distribute work: [`Store::queue`], [`Store::priority_queue`],
 //!   [`Queue::dequeue`](queue::Queue::dequeue),
 //!   [`Queue::claim`](queue::Queue::claim)
@@ -369,7 +371,7 @@ pub mod client {
 /// # }
 /// ```
 pub mod election {
-    pub use crate::coordination::{Election, Leader, Leadership, Observed, Observer, WorkError};
+    pub use crate::coordination::{Election, Leader, Leadership, Observed, Observer};
 }
 
 /// Requests that read and write keys, and their responses. [`Store`] creates them.
@@ -457,6 +459,23 @@ pub mod members {
 pub mod queue {
     pub use crate::api::{Enqueue, EnqueueResponse, QueueItem};
     pub use crate::coordination::{Ack, AckResponse, ClaimedItem, PriorityQueue, Queue};
+}
+
+/// The loop that keeps a role, such as a leadership or a lock.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let lead = store.election("scheduler").lead("host-1", async |leadership| {
+///     leadership.stopping().await;
+///     Ok(())
+/// });
+/// let handle = lead.handle();
+/// std::thread::spawn(move || handle.stop());
+/// lead.await
+/// # }
+/// ```
+pub mod role {
+    pub use crate::coordination::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 }
 
 /// Transactions: operations that take effect together, and only if all conditions hold.

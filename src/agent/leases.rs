@@ -220,6 +220,7 @@ impl LeaseAgent {
                         deadline,
                     );
                 }
+                DueLease::Stalled => {}
                 DueLease::Lost(lease) => cx.report_lost(lease),
             }
         }

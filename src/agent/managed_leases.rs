@@ -33,6 +33,9 @@ pub const MAX_MANAGED_LEASES: usize = 1 << 17;
 /// The number of renewals per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
 
+/// How often per TTL the node checks whether a stalled holder has recovered.
+const STALL_CHECKS_PER_TTL: u32 = 12;
+
 /// A lease and a number that is never reused. A lease may be managed for several holders.
 type HolderKey = (LeaseId, u64);
 
@@ -55,6 +58,8 @@ pub struct ManagedLeases {
 pub enum DueLease {
     /// Renew the lease before the deadline.
     Renew(ManagedLeaseId, Instant),
+    /// The holder has stalled, so the lease is not renewed for now.
+    Stalled,
     /// The lease is no longer managed, and its waiters must be woken.
     Lost(Arc<ManagedLease>),
 }
@@ -123,6 +128,12 @@ impl ManagedLeases {
             return self.remove(id, number).map(DueLease::Lost);
         }
         let (managed_id, deadline) = (lease.id(), lease.deadline());
+        if lease.is_stalled(now) {
+            // The lease is not revoked, because its holder may rely on the deadline.
+            let check_at = now.after(lease.ttl() / STALL_CHECKS_PER_TTL).min(deadline);
+            self.reschedule((id, number), check_at);
+            return Some(DueLease::Stalled);
+        }
         self.reschedule((id, number), deadline);
         Some(DueLease::Renew(managed_id, deadline))
     }

@@ -305,7 +305,7 @@ pub(crate) trait BuiltRequest: Future<Output = Result<Self::Response>> + Sized {
     fn block(self) -> Result<Self::Response>;
 }
 
-pub(super) fn polled_after_completion() -> Error {
+pub(crate) fn polled_after_completion() -> Error {
     Error::invalid("future polled after completion")
 }
 

@@ -340,6 +340,11 @@ impl SessionRef {
         self.managed_lease.lease()
     }
 
+    /// Lets the node renew the session only for `span` from now, until the next call.
+    pub(crate) fn renew_for(&self, span: Duration) {
+        self.managed_lease.renew_until(self.store.now().after(span));
+    }
+
     /// Ends the session. Returns whether it was valid until now.
     fn end(&self) -> bool {
         let Self { store, managed_lease } = self;

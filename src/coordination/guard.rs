@@ -1,11 +1,13 @@
 //! The guard of everything that is acquired through a wait queue.
 
 use std::fmt;
+use std::future::Future;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 
+use super::role::{StopSignal, run_unless};
 use super::wait_queue::{WaitQueueEntry, leave};
 use crate::api::call::{Call, CallContext, Notice};
 use crate::api::{KeyAge, KeyDeletion, SessionRef, Store};
@@ -41,11 +43,13 @@ use crate::ids::Revision;
 pub struct LockGuard {
     entry: Arc<WaitQueueEntry>,
     store: Store,
+    /// Set if this is the guard of the work of a role. The loop then owns the entry.
+    stop: Option<StopSignal>,
 }
 
 impl LockGuard {
     pub(super) fn new(entry: WaitQueueEntry) -> Self {
-        Self { store: entry.fenced_store(), entry: Arc::new(entry) }
+        Self { store: entry.fenced_store(), entry: Arc::new(entry), stop: None }
     }
 
     /// Guards a key that the caller has just created. After an error, the key is deleted.
@@ -59,6 +63,21 @@ impl LockGuard {
         WaitQueueEntry::new(store, session_ref, key.clone(), revision)
             .map(Self::new)
             .inspect_err(|_| KeyDeletion::new(store, key, lease, age).run_in_background())
+    }
+
+    /// Returns a second guard for the work of a role. Dropping it releases nothing.
+    pub(super) fn share(&self, stop: &StopSignal) -> Self {
+        Self { entry: Arc::clone(&self.entry), store: self.store.clone(), stop: Some(stop.clone()) }
+    }
+
+    /// Runs `work`. Fails if `over` completes first, or if the guard is lost when `work` completes.
+    pub(super) async fn run_unless<T>(
+        &self,
+        over: Notice,
+        work: impl Future<Output = T>,
+    ) -> Result<T> {
+        let output = run_unless(over, work).await;
+        output.ok().filter(|_| !self.is_lost()).ok_or_else(|| self.entry.lost_error())
     }
 
     pub(super) fn entry(&self) -> &Arc<WaitQueueEntry> {
@@ -140,6 +159,20 @@ impl LockGuard {
         self.entry.lost()
     }
 
+    /// Returns whether the holder should finish: its loop asks it to stop, or the guard is lost.
+    ///
+    /// Only the work of a [`RoleLoop`](crate::role::RoleLoop) is asked to stop. It still holds its
+    /// role during the [`grace`](crate::role::RoleLoop::grace) period, so it can save its state.
+    pub fn is_stopping(&self) -> bool {
+        self.stop.as_ref().is_some_and(StopSignal::is_raised) || self.is_lost()
+    }
+
+    /// Waits until the holder [should finish](Self::is_stopping).
+    pub fn stopping(&self) -> Notice {
+        let (stop, lost) = (self.stop.clone().unwrap_or_default(), self.lost());
+        Notice::new(&self.store, async move { run_unless(stop.raised(), lost).await.unwrap_or(()) })
+    }
+
     /// Releases the lock, and returns whether it was still held.
     ///
     /// `false` means that the key was already gone, so another client may have held the lock
@@ -169,6 +202,8 @@ impl fmt::Debug for LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        self.entry.leave_in_background();
+        if self.stop.is_none() {
+            self.entry.leave_in_background();
+        }
     }
 }

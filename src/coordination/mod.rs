@@ -5,6 +5,7 @@
 //!   lock, rwlock, semaphore, election     wait queues with different rules
 //!   barrier                               a key, or a wait queue that all participants enter
 //!   queue                                 items that each go to one consumer
+//!   role                                  the loop that acquires again after every loss
 //! ```
 //!
 //! These types are built on the requests of `api/`. A lock, for example, is a key that is attached
@@ -18,6 +19,7 @@ mod election;
 mod guard;
 mod lock;
 mod queue;
+mod role;
 mod rwlock;
 mod semaphore;
 #[cfg(test)]
@@ -25,12 +27,13 @@ mod tests;
 mod wait_queue;
 
 pub use barrier::{Barrier, BarrierGuard, DoubleBarrier};
-pub use election::{Election, Leader, Leadership, Observed, Observer, WorkError};
+pub use election::{Election, Leader, Leadership, Observed, Observer};
 pub use guard::LockGuard;
 pub use lock::Lock;
 pub use queue::{Ack, AckResponse, ClaimedItem, PriorityQueue, Queue};
 #[cfg(feature = "serde")]
 pub use queue::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
+pub use role::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 pub use rwlock::RwLock;
 pub use semaphore::Semaphore;
 pub(crate) use wait_queue::is_entry_of_any_wait_queue;

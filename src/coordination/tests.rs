@@ -53,7 +53,7 @@ const ACQUISITIONS: [(&str, MakeCall); 13] = [
     ("permit", |store, session| any(store.semaphore("s", 1).acquire(session))),
     ("try permit", |store, session| any(store.semaphore("s", 1).try_acquire(session))),
     ("campaign", |store, session| any(store.election("l").campaign(session, ""))),
-    ("lead", |store, _| any(store.election("l").lead(TTL, "", async |_| Ok::<_, Error>(())))),
+    ("lead", |store, _| any(store.election("l").lead("", async |_| Ok::<_, Error>(())))),
     ("enter alone", |store, session| any(store.double_barrier("d", 1).enter(session))),
     ("enter first", |store, session| any(store.double_barrier("d", 2).enter(session))),
     ("session", |store, _| any(store.session(TTL))),

@@ -117,6 +117,8 @@ pub struct ManagedLease {
     /// The deadline in nanoseconds. The bit [`ENDED`] is set when the lease ends. Only then can the
     /// deadline move back.
     deadline: AtomicU64,
+    /// The time in nanoseconds from which the holder counts as stalled.
+    stalled_at: AtomicU64,
     /// The tasks that wait for the end of the lease.
     pub wakers: Arc<WakerSet>,
     pub releases: Arc<LeaseReleases>,
@@ -329,7 +331,8 @@ impl ManagedLease {
         releases: &Arc<LeaseReleases>,
     ) -> Self {
         let deadline = AtomicU64::new(deadline_nanos(deadline));
-        Self { id, scope, ttl, deadline, wakers: Arc::default(), releases: Arc::clone(releases) }
+        let (stalled_at, releases) = (AtomicU64::new(u64::MAX), Arc::clone(releases));
+        Self { id, scope, ttl, deadline, stalled_at, wakers: Arc::default(), releases }
     }
 
     pub fn lease(&self) -> LeaseId {
@@ -356,6 +359,16 @@ impl ManagedLease {
     /// Returns whether the lease has ended because its node is closing.
     pub fn is_closed(&self) -> bool {
         self.releases.is_closed()
+    }
+
+    /// Suspends the renewals at `stalled_at`, unless the holder calls this again.
+    pub fn renew_until(&self, stalled_at: Instant) {
+        self.stalled_at.store(stalled_at.nanos(), Ordering::SeqCst);
+    }
+
+    /// Returns whether the renewals are suspended.
+    pub fn is_stalled(&self, now: Instant) -> bool {
+        now.nanos() >= self.stalled_at.load(Ordering::SeqCst)
     }
 
     /// Extends the deadline after a renewal. Returns false if the lease has already ended.

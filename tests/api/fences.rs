@@ -69,7 +69,7 @@ async fn a_waiting_caller_fails_when_its_fence_is_lost(via: Via) -> Result<()> {
     let leased = outer.store().lock("l").acquire_with_lease(session.lease());
     let leased = tokio::spawn(leased.timeout(TIMEOUT));
     let acquire = tokio::spawn(outer.store().lock("l").acquire(&session).timeout(TIMEOUT));
-    let lead = outer.store().election("e").lead(TTL, "b", async |_| Ok::<_, quorate::Error>(()));
+    let lead = outer.store().election("e").lead("b", async |_| Ok::<_, quorate::Error>(()));
     let lead = tokio::spawn(tokio::time::timeout(TIMEOUT, lead));
     while store.range(..).await?.count < 6 {
         assert!(!acquire.is_finished() && !lead.is_finished());

@@ -1,12 +1,13 @@
 //! Programs as an application writes them: with its own errors, `select!` and spawned tasks.
 
+use std::cell::Cell;
 use std::error::Error as StdError;
 use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::Context;
 use quorate::{Compare, Op};
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc, oneshot};
 
 use super::cluster::{ClusterChecks, value};
 use super::via::{Via, test_both};
@@ -15,7 +16,7 @@ test_both! {
     async:
     lead_returns_the_error_type_of_its_work,
     a_transient_error_inside_another_type_counts_as_a_loss,
-    lead_is_a_temporary_in_select_and_changes_what_it_captures,
+    lead_is_a_temporary_in_select_and_changes_state_behind_a_mutex,
     lead_runs_in_a_spawned_task,
     transact_returns_the_error_type_of_its_function,
     a_scheduler_enqueues_only_while_it_leads,
@@ -40,16 +41,16 @@ async fn lead_returns_the_error_type_of_its_work(via: Via) {
     let (cluster, store) = via.open_single();
     let election = store.election("e");
     let missing = cluster.dir(0).join("missing");
-    let read = election.lead(TTL, "a", async |lead| {
+    let read = election.lead("a", async |lead| {
         lead.store().txn().then(Op::put("k", fs::read(&missing)?)).await?;
         anyhow::Ok(())
     });
     let error = read.await.unwrap_err();
     assert_eq!(error.downcast_ref::<io::Error>().unwrap().kind(), io::ErrorKind::NotFound);
 
-    let parse = election.lead(TTL, "a", async |_| Ok(serde_json::from_str::<u8>("{")?));
+    let parse = election.lead("a", async |_| Ok(serde_json::from_str::<()>("{")?));
     assert!(matches!(parse.await, Err(AppError::Json(_))));
-    let nameless = store.election("").lead(TTL, "a", async |_| Ok(()));
+    let nameless = store.election("").lead("a", async |_| Ok(()));
     assert!(matches!(nameless.await, Err(AppError::Store(error)) if error.is_invalid()));
     assert_eq!(election.leader().await.unwrap(), None);
 }
@@ -58,45 +59,46 @@ async fn lead_returns_the_error_type_of_its_work(via: Via) {
 async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
     let (_cluster, store) = via.open_single();
     let time_out = || store.queue("empty").dequeue().timeout(Duration::ZERO);
-    let mut terms = 0;
-    let with_context = store.election("e").lead(TTL, "a", async |_| {
-        terms += 1;
-        if terms == 1 {
+    let terms = Cell::new(0);
+    let with_context = store.election("e").lead("a", async |_| {
+        terms.set(terms.get() + 1);
+        if terms.get() == 1 {
             time_out().await.context("cannot read a job")?;
         }
         anyhow::Ok(())
     });
     with_context.await.unwrap();
-    let with_enum = store.election("e").lead(TTL, "a", async |_| -> Result<(), AppError> {
-        terms += 1;
-        if terms == 3 {
+    let with_enum = store.election("e").lead("a", async |_| -> Result<(), AppError> {
+        terms.set(terms.get() + 1);
+        if terms.get() == 3 {
             time_out().await?;
         }
         Ok(())
     });
     with_enum.await.unwrap();
-    let boxed = store.election("e").lead(TTL, "a", async |_| -> Result<(), Box<dyn StdError>> {
-        terms += 1;
-        if terms == 5 {
+    let boxed = store.election("e").lead("a", async |_| -> Result<(), Box<dyn StdError>> {
+        terms.set(terms.get() + 1);
+        if terms.get() == 5 {
             time_out().await?;
         }
         Ok(())
     });
     boxed.await.unwrap();
-    assert_eq!(terms, 6);
+    assert_eq!(terms.get(), 6);
 }
 
-async fn lead_is_a_temporary_in_select_and_changes_what_it_captures(
+async fn lead_is_a_temporary_in_select_and_changes_state_behind_a_mutex(
     via: Via,
 ) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
-    let (sender, mut numbers) = mpsc::channel(3);
+    let (sender, numbers) = mpsc::channel(3);
     for text in ["1", "2", "3"] {
         sender.send(text).await?;
     }
-    let mut seen = Vec::new();
+    let state = Mutex::new((numbers, Vec::new()));
     tokio::select! {
-        ended = store.election("e").lead(TTL, "a", async |lead| {
+        ended = store.election("e").lead("a", async |lead| {
+            let (numbers, seen) = &mut *state.lock().await;
             while let Some(text) = numbers.recv().await {
                 seen.push(serde_json::from_str::<u8>(text)?);
                 lead.store().txn().then(store.queue("seen").enqueue(text)).await?;
@@ -108,31 +110,56 @@ async fn lead_is_a_temporary_in_select_and_changes_what_it_captures(
             anyhow::Ok(())
         } => result?,
     }
-    assert_eq!(seen, [1, 2, 3]);
+    assert_eq!(state.into_inner().1, [1, 2, 3]);
     // The dropped leader resigns long before its session would expire.
     let session = store.session(TTL).await?;
     drop(store.election("e").campaign(&session, "b").timeout(TTL / 2).await?);
     Ok(())
 }
 
+struct LeadingService {
+    store: quorate::Store,
+    name: String,
+}
+
+impl LeadingService {
+    async fn run(&self, stop: oneshot::Receiver<()>) -> anyhow::Result<()> {
+        let election = self.store.election("e");
+        election.lead(&self.name, async |lead| self.write(&lead, "borrowed").await).await?;
+        election.lead(&self.name, async move |lead| self.write(&lead, "moved").await).await?;
+        let hold = self.store.lock("l").hold(async |guard| {
+            self.write(&guard, "held").await?;
+            guard.stopping().await;
+            self.write(&guard, "stopped").await
+        });
+        hold.grace(TTL).until(stop).await
+    }
+
+    async fn write(&self, guard: &quorate::lock::LockGuard, key: &str) -> anyhow::Result<()> {
+        guard.store().put(key, &self.name).await?;
+        Ok(())
+    }
+}
+
+/// REC-44, REC-60
 async fn lead_runs_in_a_spawned_task(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
-    let (sender, mut keys) = mpsc::channel::<String>(1);
-    let mut count = 0;
-    let owning = tokio::spawn(store.election("e").lead(TTL, "a", async move |lead| {
-        while let Some(key) = keys.recv().await {
-            lead.store().txn().then(Op::put(key, "")).await?;
-            count += 1;
-        }
-        anyhow::Ok(count)
-    }));
-    sender.send("k".to_owned()).await?;
-    drop(sender);
-    assert_eq!(owning.await??, 1);
-    let borrowing = tokio::spawn(async move {
-        store.election("e").lead_cloned(TTL, "a", async |_| store.get("k").await).await
-    });
-    assert!(borrowing.await??.kv.is_some());
+    let key = "owned".to_owned();
+    let lead =
+        store.election("e").lead("a", async move |lead| lead.store().put(&key, "").await.map(drop));
+    tokio::spawn(lead).await??;
+
+    let mut held = store.watch("held").start()?;
+    let (stop, stopped) = oneshot::channel();
+    let service = LeadingService { store: store.clone(), name: "a".to_owned() };
+    let running = tokio::spawn(async move { service.run(stopped).await });
+    held.next().await;
+    drop(stop);
+    running.await??;
+    let kvs = store.range(..).await?.kvs;
+    let keys: Vec<_> = kvs.iter().map(|kv| kv.key().escape_ascii().to_string()).collect();
+    assert_eq!(keys, ["borrowed", "held", "moved", "owned", "stopped"]);
+    assert!(store.leases().await?.leases.is_empty());
     Ok(())
 }
 

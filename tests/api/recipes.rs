@@ -141,8 +141,9 @@ async fn a_leader_is_observed_outranked_and_resigns(via: Via) -> anyhow::Result<
     let second = second.await??;
     assert_eq!(next_value().await, "b");
     assert_eq!(c.election("e").leader().await?.unwrap().token, second.token());
-    let lead = a.election("other").lead_blocking(TTL, "a", |lead| lead.store().txn().wait());
-    assert!(lead?.succeeded());
+    let lead =
+        a.election("other").lead("a", async |lead| lead.store().txn().wait().map(drop)).wait();
+    lead.unwrap();
     Ok(())
 }
 

@@ -91,7 +91,7 @@ fn with_settings(config: Config) -> Fallible<Config> {
 async fn serve(node: &Arc<Node>, name: &str) -> Fallible<()> {
     println!("{name} is open: it reads commands");
     // The TTL is raised to the minimum.
-    let lead = node.store().election("jobs").lead(Duration::ZERO, name.to_owned(), run_jobs);
+    let lead = node.store().election("jobs").lead(name, run_jobs).ttl(Duration::ZERO);
     tokio::select! {
         result = lead => Ok(result?),
         result = read_commands(node) => result,
@@ -99,7 +99,7 @@ async fn serve(node: &Arc<Node>, name: &str) -> Fallible<()> {
 }
 
 /// Writes as the leader of the election, and prints the token and the revision of each write.
-async fn run_jobs(leadership: &Leadership) -> quorate::Result<()> {
+async fn run_jobs(leadership: Leadership) -> quorate::Result<()> {
     let mut ticks = interval(JOB_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

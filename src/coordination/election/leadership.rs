@@ -55,13 +55,10 @@ impl Leadership {
     ///
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// use std::time::Duration;
-    ///
-    /// let jobs = store.queue("jobs");
-    /// let work = async |leadership: &quorate::election::Leadership| {
-    ///     jobs.claim(leadership.session()).await?.ack().await
-    /// };
-    /// store.election("cron").lead(Duration::from_secs(10), "node 3", work).await?;
+    /// let lead = store.election("cron").lead("node 3", async |leadership| {
+    ///     store.lock("report").acquire(leadership.session()).await?.release().await.map(drop)
+    /// });
+    /// lead.await?;
     /// # Ok(())
     /// # }
     /// ```

@@ -24,7 +24,6 @@ mod observe;
 mod run;
 #[cfg(test)]
 mod tests;
-mod work_error;
 
 use std::sync::Arc;
 
@@ -32,7 +31,6 @@ use bytes::Bytes;
 
 pub use self::leadership::Leadership;
 pub use self::observe::{Observed, Observer};
-pub use self::work_error::WorkError;
 use super::guard::LockGuard;
 use super::wait_queue::{
     ContenderQuery, Contenders, EnterOptions, LeasedKey, ReadMode, Selection, Sharing, WaitQueue,
@@ -50,10 +48,8 @@ use crate::ids::{LeaseId, Revision};
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use std::time::Duration;
-///
-/// let lead = store.election("cron").lead(Duration::from_secs(10), "node 3", async |leadership| {
-///     leadership.store().put("last-job", "backup").await
+/// let lead = store.election("cron").lead("node 3", async |leadership| {
+///     leadership.store().put("last-job", "backup").await.map(drop)
 /// });
 /// lead.await?;
 /// # Ok(())

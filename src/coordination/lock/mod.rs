@@ -3,15 +3,18 @@
 #[cfg(test)]
 mod tests;
 
+use std::future::Future;
+
 use bytes::Bytes;
 
 use super::guard::LockGuard;
+use super::role::{RoleLoop, Tenure, WorkError, keep_role};
 use super::wait_queue::{
     Blockers, ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, directory, wait_with_lease,
 };
 use crate::api::call::Call;
 use crate::api::{Session, Store};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::LeaseId;
 
 /// A distributed lock that has one holder at a time.
@@ -57,6 +60,45 @@ pub struct Lock {
 impl Lock {
     pub(crate) fn new(store: &Store, name: Bytes) -> Self {
         Self { store: store.clone(), name }
+    }
+
+    /// Acquires the lock with a session of its own, and runs `work` while the lock is held.
+    ///
+    /// If the lock is lost, the future of `work` is dropped, and the loop acquires the lock again.
+    /// When `work` returns, the lock is released, and the loop ends. [`RoleLoop`] describes the
+    /// options, the closure and the errors.
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> anyhow::Result<()> {
+    /// let migrate = store.lock("migration").hold(async |guard| {
+    ///     guard.store().put("schema", "7").await?;
+    ///     anyhow::Ok(())
+    /// });
+    /// migrate.await
+    /// # }
+    /// ```
+    pub fn hold<E, K, F>(
+        &self,
+        work: F,
+    ) -> RoleLoop<impl Future<Output = Result<(), E>> + use<E, K, F>>
+    where
+        E: WorkError<K>,
+        F: AsyncFnOnce(LockGuard) -> Result<(), E> + Clone,
+    {
+        let lock = self.clone();
+        keep_role(&self.store, "lock", &self.name, (), move |tenure| {
+            lock.clone().hold_once(tenure, work.clone())
+        })
+    }
+
+    async fn hold_once<E: From<Error>>(
+        self,
+        tenure: Tenure,
+        work: impl AsyncFnOnce(LockGuard) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let guard = self.acquire(&tenure.session).await?;
+        tenure.begin(Some(&guard));
+        guard.run_unless(guard.lost(), work(guard.share(&tenure.stop))).await?
     }
 
     /// Acquires the lock after all earlier callers have released it.

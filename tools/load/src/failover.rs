@@ -31,10 +31,9 @@ fn campaign(store: &Store) -> quorate::Result<(Session, Leadership)> {
 
 /// Wins the election, writes a key as its leader, and returns the time when the write completed.
 fn lead_and_write(store: &Store) -> quorate::Result<Instant> {
-    store.election(ELECTION).lead_blocking(Duration::ZERO, "", |leadership| {
-        leadership.store().put(LEADER_KEY, "x").wait()?;
-        Ok(Instant::now())
-    })
+    let (_session, leadership) = campaign(store)?;
+    leadership.store().put(LEADER_KEY, "x").wait()?;
+    Ok(Instant::now())
 }
 
 /// Starts a candidate for each store while another member leads.

@@ -1,5 +1,6 @@
 //! Tests of how sessions and leaderships outlive the leader of the cluster.
 
+use std::cell::Cell;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -156,15 +157,14 @@ fn a_candidate_leads_again_after_30_s_without_a_majority() {
             let (store, clock, tokens) =
                 (cluster.store(&name).unwrap(), cluster.clock(), Arc::clone(&tokens));
             cluster.spawn(async move {
-                let work = async |leadership: &Leadership| {
+                let work = async |leadership: Leadership| {
                     tokens.lock().push(leadership.token());
                     loop {
                         leadership.store().txn().then(Op::put("leader", name.clone())).await?;
                         clock.sleep(Duration::from_millis(100)).await;
                     }
                 };
-                let ended: quorate::Result<()> =
-                    store.election("e").lead_cloned(ttl, "", work).await;
+                let ended: quorate::Result<()> = store.election("e").lead("", work).ttl(ttl).await;
                 panic!("{name} has stopped: {ended:?}");
             });
         }
@@ -184,19 +184,39 @@ fn a_blocking_candidate_leads_again_after_30_s_without_a_majority() {
     for ttl in TTLS {
         let cluster = Cluster::new(Seed::new(7)).unwrap();
         let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
-        let mut terms = 0;
-        let done = store.election("e").lead_blocking(ttl, "", |leadership| {
-            terms += 1;
-            if terms == 1 {
+        let terms = Cell::new(0);
+        let lead = store.election("e").lead("", async |leadership| {
+            if terms.replace(terms.get() + 1) == 0 {
                 isolate_all(&cluster);
                 while !leadership.is_lost() {
                     leadership.store().txn().then(Op::put("leader", "")).wait()?;
                 }
             }
-            Ok::<_, quorate::Error>(terms)
+            Ok::<_, quorate::Error>(())
         });
-        assert!(done.unwrap() > 1);
+        lead.ttl(ttl).wait().unwrap();
+        assert!(terms.get() > 1);
         assert!(cluster.clock().now() > Duration::from_secs(30));
+    }
+}
+
+/// REC-62: The first run of the work blocks its thread, and the second is only idle.
+#[test]
+fn only_a_stalled_holder_with_a_stall_timeout_loses_its_role() {
+    let secs = Duration::from_secs;
+    for (timeout, blocked, is_lost) in [(2, 13, true), (2, 5, false), (60, 30, false)] {
+        let cluster = Cluster::new(Seed::new(7)).unwrap();
+        let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
+        let runs = Cell::new(0);
+        let hold = store.lock("l").hold(async |guard| {
+            if runs.replace(runs.get() + 1) == 0 {
+                assert_eq!(guard.lost().wait_timeout(secs(blocked)), is_lost);
+            }
+            cluster.clock().sleep(secs(40)).await;
+            guard.store().put("k", "").await.map(drop)
+        });
+        hold.stall_timeout(secs(timeout)).wait().unwrap();
+        assert_eq!(runs.get(), 1 + u32::from(is_lost));
     }
 }
 
@@ -209,7 +229,7 @@ fn a_candidate_ends_with_its_node() {
     let ended: Arc<Mutex<Option<quorate::Result<()>>>> = Arc::default();
     let slot = Arc::clone(&ended);
     cluster.spawn(async move {
-        let result = store.election("e").lead(TTLS[0], "", async |_| pending().await).await;
+        let result = store.election("e").lead("", async |_| pending().await).await;
         *slot.lock() = Some(result);
     });
     cluster.run_for(Duration::from_secs(1)).unwrap();

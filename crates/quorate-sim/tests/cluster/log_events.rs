@@ -160,14 +160,14 @@ fn an_election_reports_a_repeated_error_once() {
         let store = cluster.store(&leader).unwrap();
         let lead = async move {
             let failures = AtomicU32::new(3);
-            let work = async |_: &Leadership| {
+            let work = async |_: Leadership| {
                 if failures.load(Ordering::Relaxed) > 0 {
                     failures.fetch_sub(1, Ordering::Relaxed);
                     store.put("k", "v").timeout(Duration::ZERO).await?;
                 }
                 Ok::<_, quorate::Error>(())
             };
-            store.election("cron").lead_cloned(Duration::from_secs(10), "a", work).await.unwrap();
+            store.election("cron").lead("a", work).await.unwrap();
             failures.load(Ordering::Relaxed)
         };
         assert_eq!(cluster.block_on(lead).unwrap(), 0);
@@ -175,7 +175,7 @@ fn an_election_reports_a_repeated_error_once() {
     let expected = [
         ("INFO opened the member", 3),
         ("INFO the cluster has a leader", 3),
-        ("WARN an election continues after an error", 1),
+        ("WARN a role continues after an error", 1),
     ];
     assert_counts(&events, &expected);
 }

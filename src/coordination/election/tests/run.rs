@@ -5,8 +5,7 @@ use std::cell::Cell;
 use super::*;
 use crate::error::{Error, ErrorKind, Result};
 
-const TTL: Duration = Duration::from_secs(10);
-/// The pause between two campaigns.
+/// The first pause between two campaigns.
 const PAUSE: Duration = Duration::from_millis(100);
 
 fn count_sessions(node: &FakeNode) -> usize {
@@ -18,15 +17,18 @@ fn count_sessions(node: &FakeNode) -> usize {
 fn a_candidate_leads_again_after_every_loss() {
     let (node, store) = responding_node();
     let election = store.election("e");
-    let terms = Cell::new(0);
-    let mut lead = pin!(election.lead(TTL, "one", async |leadership| {
+    let (terms, token) = (Cell::new(0), Cell::new(Revision::default()));
+    let mut lead = pin!(election.lead("one", async |leadership| {
         terms.set(terms.get() + 1);
         match terms.get() {
             // The first leadership is lost, a request fails in the second, and the third
             // completes.
             1 => pending().await,
             2 => Err(Error::new(ErrorKind::Timeout, "no majority")),
-            _ => Ok(leadership.token()),
+            _ => {
+                token.set(leadership.token());
+                Ok(())
+            }
         }
     }));
     assert!(poll_once(&mut lead).is_none());
@@ -36,13 +38,10 @@ fn a_candidate_leads_again_after_every_loss() {
     node.advance_clock(PAUSE);
     assert!(notify_and_poll(&node, &mut lead).is_none(), "it pauses again");
     assert_eq!(count_candidates(&store), 0, "it has resigned");
-    node.advance_clock(PAUSE);
-    let token = notify_and_poll(&node, &mut lead).unwrap().unwrap();
-    assert!(token > leader.token);
+    node.advance_clock(PAUSE * 2);
+    notify_and_poll(&node, &mut lead).unwrap().unwrap();
+    assert!(token.get() > leader.token);
     assert_eq!((count_candidates(&store), store.leases().wait().unwrap().leases.len()), (0, 0));
-
-    let token = store.election("e").lead_blocking(TTL, "one", |it| Ok::<_, Error>(it.token()));
-    assert!(token.unwrap() > leader.token);
 }
 
 #[test]
@@ -69,15 +68,15 @@ fn a_leader_can_use_its_own_session() {
 fn errors_that_occur_at_once_cause_no_busy_loop() {
     let (node, store) = responding_node();
     let election = store.election("e");
-    let mut lead = pin!(election.lead(TTL, "one", async |_| Ok::<_, Error>(7)));
+    let mut lead = pin!(election.lead("one", async |_| Ok::<_, Error>(())));
     for kind in [ErrorKind::Overloaded, ErrorKind::NoSpace, ErrorKind::Unavailable] {
         node.set_response(FakeResponse::Fail(kind));
         assert!((0..10).all(|_| poll_once(&mut lead).is_none()));
         assert_eq!(count_sessions(&node), 1);
-        node.advance_clock(PAUSE);
+        node.advance_clock(PAUSE * 4);
     }
     node.set_response(FakeResponse::Normal);
-    assert_eq!(notify_and_poll(&node, &mut lead).unwrap().unwrap(), 7);
+    notify_and_poll(&node, &mut lead).unwrap().unwrap();
 }
 
 /// REC-44
@@ -87,8 +86,8 @@ fn an_error_that_cannot_pass_ends_the_candidate() {
     let lead = |name: &str| {
         let election = store.election(name.to_owned());
         let ended =
-            poll_once(&mut pin!(election.lead(TTL, "one", async |_| Ok::<_, Error>(7)))).unwrap();
-        let blocking = election.lead_blocking(TTL, "one", |_| Ok::<_, Error>(7));
+            poll_once(&mut pin!(election.lead("one", async |_| Ok::<_, Error>(())))).unwrap();
+        let blocking = election.lead("one", async |_| Ok::<_, Error>(())).wait();
         assert_eq!(ended.as_ref().err().map(Error::kind), blocking.err().map(|it| it.kind()));
         ended
     };
@@ -98,9 +97,9 @@ fn an_error_that_cannot_pass_ends_the_candidate() {
         assert_eq!(lead("e").unwrap_err().kind(), kind);
     }
     node.set_response(FakeResponse::Normal);
-    let failed = store.election("e").lead_blocking(TTL, "one", |_| -> Result<()> {
-        Err(Error::invalid("an error of the work"))
-    });
-    assert!(failed.unwrap_err().is_invalid());
+    let failed = store
+        .election("e")
+        .lead("one", async |_| -> Result<()> { Err(Error::invalid("an error of the work")) });
+    assert!(failed.wait().unwrap_err().is_invalid());
     assert_eq!(count_candidates(&store), 0);
 }

@@ -1,4 +1,4 @@
-//! The error types that the work of a leader can return.
+//! The error types that the work of a role can return.
 
 use std::error::Error as StdError;
 use std::iter;
@@ -6,7 +6,7 @@ use std::ops::Deref;
 
 use crate::error::Error;
 
-/// An error type for the work of [`Election::lead`](crate::election::Election::lead).
+/// An error type for the work of a [`RoleLoop`](crate::role::RoleLoop).
 ///
 /// The trait is implemented for every type that converts from [`Error`] and is one of these:
 ///
@@ -15,8 +15,8 @@ use crate::error::Error;
 ///
 /// The compiler infers `Kind`, which tells these cases apart.
 ///
-/// `lead` recognizes a transient error of this crate among the
-/// [`source`](std::error::Error::source)s of the error. An error that hides it ends `lead`. With
+/// The loop recognizes a transient error of this crate among the
+/// [`source`](std::error::Error::source)s of the error. An error that hides it ends the loop. With
 /// `thiserror`, use `#[from]` or `#[source]`, but not `#[error(transparent)]`.
 ///
 /// ```no_run
@@ -29,10 +29,11 @@ use crate::error::Error;
 /// }
 ///
 /// fn back_up(store: &quorate::Store) -> Result<(), BackupError> {
-///     store.election("backup").lead_blocking(std::time::Duration::from_secs(10), "a", |_| {
+///     let back_up = store.lock("backup").hold(async |_| {
 ///         let count = store.range(..).count_only().wait()?.count;
 ///         Ok(std::fs::write("count.txt", count.to_string())?)
-///     })
+///     });
+///     back_up.wait()
 /// }
 /// ```
 #[diagnostic::on_unimplemented(

@@ -1,0 +1,203 @@
+//! What a loop shares with its host: the options, the status, and the requests to stop.
+
+use std::fmt;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use super::{RoleOptions, StopSignal};
+use crate::api::call::Notice;
+use crate::api::{Fence, Session, Store};
+use crate::sync::Mutex;
+use crate::time::Instant;
+use crate::waker_set::{WakerSet, WakerSlot};
+
+/// Observes and controls a [`RoleLoop`](super::RoleLoop) from other tasks or threads.
+///
+/// Returned by [`RoleLoop::handle`](super::RoleLoop::handle). A handle is cheap to clone, and does
+/// not keep the loop or the role.
+///
+/// ```no_run
+/// # async fn example(handle: quorate::role::RoleHandle) {
+/// let mut status = handle.status();
+/// while !status.has_ended {
+///     println!("leading: {}", status.is_held);
+///     handle.changed(status).await;
+///     status = handle.status();
+/// }
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct RoleHandle {
+    control: Arc<RoleControl>,
+}
+
+/// The state of a [`RoleLoop`](super::RoleLoop), returned by [`RoleHandle::status`].
+///
+/// A loop never has an earlier status again. So an observer that is slow can skip statuses, but it
+/// can tell from `gains` how often the role was gained and lost meanwhile.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RoleStatus {
+    /// Whether the role is held, as far as this process knows.
+    pub is_held: bool,
+    /// How often the role has been gained.
+    pub gains: u64,
+    /// Whether the loop has completed or was dropped.
+    pub has_ended: bool,
+}
+
+impl RoleHandle {
+    pub(super) fn new(control: Arc<RoleControl>) -> Self {
+        Self { control }
+    }
+
+    /// Returns the current status, without I/O. It shows a loss even while the work blocks.
+    pub fn status(&self) -> RoleStatus {
+        self.control.status().0
+    }
+
+    /// Waits until the status differs from `seen`.
+    pub fn changed(&self, seen: RoleStatus) -> Notice {
+        let control = Arc::clone(&self.control);
+        Notice::new(&self.control.store, async move {
+            let (mut waker, mut lost) = (WakerSlot::new(&control.wakers), None);
+            poll_fn(|context| {
+                waker.set(context.waker());
+                let (status, held) = control.status();
+                if status != seen {
+                    return Poll::Ready(());
+                }
+                // A loop whose work blocks cannot report the loss.
+                let Some(held) = held else { return Poll::Pending };
+                Pin::new(lost.get_or_insert_with(|| held.lost())).poll(context)
+            })
+            .await;
+        })
+    }
+
+    /// Asks the loop to give up the role in order, and then to acquire it again.
+    ///
+    /// The work stops as for [`until`](super::RoleLoop::until), and its `Ok` does not end the loop.
+    /// Processes that already wait for the role come first. The call returns at once, and has no
+    /// effect if the role is not held.
+    pub fn resign(&self) {
+        let state = self.control.state.lock();
+        let stop = state.held.is_some().then(|| state.tenure_stop.clone());
+        drop(state);
+        stop.iter().for_each(StopSignal::raise);
+    }
+
+    /// Asks the loop to stop in order, as [`until`](super::RoleLoop::until) does.
+    ///
+    /// The call returns at once.
+    pub fn stop(&self) {
+        self.control.stop();
+    }
+}
+
+impl fmt::Debug for RoleHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RoleHandle").field("role", &self.control.label).finish_non_exhaustive()
+    }
+}
+
+/// The state that a loop shares with its builder and its handles.
+pub(super) struct RoleControl {
+    pub(super) store: Store,
+    /// The kind and the name of the role.
+    pub(super) label: String,
+    /// Raised when the whole loop must stop.
+    pub(super) loop_stop: StopSignal,
+    state: Mutex<RoleState>,
+    /// The tasks that wait for a change of the status.
+    wakers: Arc<WakerSet>,
+}
+
+#[derive(Default)]
+struct RoleState {
+    options: RoleOptions,
+    /// Raised when the current tenure must stop.
+    tenure_stop: StopSignal,
+    held: Option<HeldRole>,
+    gains: u64,
+    has_ended: bool,
+}
+
+/// A role that the loop has gained, and has not released yet. It may be lost already.
+#[derive(Clone)]
+pub(super) struct HeldRole {
+    pub(super) session: Session,
+    /// `None` if only the session holds the role.
+    pub(super) fence: Option<Arc<Fence>>,
+    pub(super) since: Instant,
+}
+
+impl HeldRole {
+    fn is_lost(&self) -> bool {
+        self.fence.as_ref().map_or_else(|| self.session.is_lost(), |fence| fence.is_lost())
+    }
+
+    fn lost(&self) -> Notice {
+        self.fence.as_ref().map_or_else(|| self.session.lost(), Fence::lost)
+    }
+}
+
+impl RoleControl {
+    pub(super) fn new(store: &Store, label: String) -> Self {
+        let (loop_stop, state, wakers) = Default::default();
+        Self { store: store.clone(), label, loop_stop, state, wakers }
+    }
+
+    pub(super) fn change_options(&self, change: impl FnOnce(&mut RoleOptions)) {
+        change(&mut self.state.lock().options);
+    }
+
+    pub(super) fn stop(&self) {
+        self.loop_stop.raise();
+        let tenure_stop = self.state.lock().tenure_stop.clone();
+        tenure_stop.raise();
+    }
+
+    /// Returns the signal of a new tenure, or `None` if the loop must stop.
+    pub(super) fn start_tenure(&self) -> Option<StopSignal> {
+        let stop = StopSignal::default();
+        // Store the signal first, so that a concurrent `stop` either raises it or is seen below.
+        self.state.lock().tenure_stop = stop.clone();
+        (!self.loop_stop.is_raised()).then_some(stop)
+    }
+
+    /// Records a gain or a release. Returns the role that was held before.
+    pub(super) fn set_held(&self, held: Option<HeldRole>) -> Option<HeldRole> {
+        let mut state = self.state.lock();
+        state.gains += u64::from(held.is_some());
+        let previous = std::mem::replace(&mut state.held, held);
+        drop(state);
+        self.wakers.wake();
+        previous
+    }
+
+    pub(super) fn end(&self) {
+        self.state.lock().has_ended = true;
+        self.set_held(None);
+    }
+
+    pub(super) fn options(&self) -> RoleOptions {
+        self.state.lock().options
+    }
+
+    pub(super) fn has_gained(&self) -> bool {
+        self.state.lock().held.is_some()
+    }
+
+    /// Returns the status, and the role if it is held.
+    fn status(&self) -> (RoleStatus, Option<HeldRole>) {
+        let state = self.state.lock();
+        let (held, gains, has_ended) = (state.held.clone(), state.gains, state.has_ended);
+        // The check of a fence can wake tasks.
+        drop(state);
+        let held = held.filter(|held| !has_ended && !held.is_lost());
+        (RoleStatus { is_held: held.is_some(), gains, has_ended }, held)
+    }
+}

@@ -1,0 +1,267 @@
+//! The loop that keeps a role, such as a leadership, a lock or a share of shards.
+//!
+//! ```text
+//!   ┌─► open a session ─► acquire ─► work ─► close the session ─┬─► done, stopped, or failed
+//!   └───────────────────────────── pause ◄──────────────────────┘   lost, resigned, or can retry
+//! ```
+//!
+//! One pass is a *tenure*. Each kind of role provides the future that acquires and works. This
+//! module provides the rest: the session, the pauses, the orderly stop and the options.
+
+mod handle;
+mod stop;
+mod tenure;
+#[cfg(test)]
+mod tests;
+mod work_error;
+
+use std::fmt;
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+
+use self::handle::RoleControl;
+pub use self::handle::{RoleHandle, RoleStatus};
+pub(super) use self::stop::{StopSignal, run_unless};
+pub(super) use self::tenure::Tenure;
+use self::tenure::TenureRunner;
+pub use self::work_error::WorkError;
+use crate::api::Store;
+use crate::api::call::polled_after_completion;
+use crate::error::Error;
+
+/// A future that keeps a role: it acquires the role, runs work, and begins again after a loss.
+///
+/// Returned by [`Election::lead`](crate::election::Election::lead) and
+/// [`Lock::hold`](crate::lock::Lock::hold). Set its options, then await it or call
+/// [`wait`](Self::wait). Options have no effect after the first poll.
+///
+/// The loop opens a [session](crate::Store::session), acquires the role, and runs a clone of the
+/// work. If the role is lost, the loop drops the future of the work, pauses, and begins again with
+/// a new session. This continues even if the cluster has no majority for hours. The pause doubles
+/// from 100 ms up to 5 s, and is 100 ms again after the role was held for 5 s.
+///
+/// The loop ends when the work returns, or after a [stop](Self::until). It closes its session
+/// before it completes. If the loop is dropped, or if the work panics, the role is released in the
+/// background.
+///
+/// ```no_run
+/// # async fn example(
+/// #     store: quorate::Store, shutdown: tokio::sync::oneshot::Receiver<()>,
+/// # ) -> anyhow::Result<()> {
+/// let lead = store.election("cron").lead("node 3", async |leadership| {
+///     while !leadership.is_stopping() {
+///         leadership.store().put("last-job", "backup").await?;
+///     }
+///     anyhow::Ok(())
+/// });
+/// lead.ttl(std::time::Duration::from_secs(5)).until(shutdown).await
+/// # }
+/// ```
+///
+/// # The work
+///
+/// The work is an async closure. It can borrow shared references, such as `&self`, also in a
+/// spawned task. Each run has its own clone of the closure, so state that must outlast a loss
+/// belongs in the store, or behind a reference to a mutex or an atomic.
+///
+/// The work owns the guard that it receives, and can pass it to other tasks. That guard does not
+/// keep the role, and dropping it does not release the role. Releasing it counts as a loss.
+///
+/// # Errors
+///
+/// The error type is that of the work, such as `anyhow::Error`: see [`WorkError`]. The compiler
+/// cannot infer it from `?` alone. Name it once: end the closure with `anyhow::Ok(())`, or write
+/// `async |guard| -> anyhow::Result<()> { .. }`.
+///
+/// A [transient](Error::is_transient) error of this crate counts as a loss, so requests in the work
+/// can simply use `?`. The loop logs these errors at the level `warn`, each kind at most once a
+/// minute. Other errors end the loop:
+///
+/// - [`is_closed`](Error::is_closed) or [`is_halted`](Error::is_halted) when the node ends
+/// - [`is_invalid`](Error::is_invalid) if the name is empty, a value is too large, or an option is
+///   out of range
+/// - [`is_overloaded`](Error::is_overloaded) if the node has too many timers for a pause
+/// - [`is_lost`](Error::is_lost) if the role was created through the store of a guard that is lost
+/// - any other error of the work
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct RoleLoop<F, O = ()> {
+    /// Shared with `tenures`, which exists before the caller sets the options.
+    control: Arc<RoleControl>,
+    /// `None` after the loop has completed.
+    tenures: Option<Pin<Box<F>>>,
+    /// The options that only this kind of role has. It shares them with `tenures` too.
+    pub(super) own_options: O,
+}
+
+/// The options of every role.
+#[derive(Clone, Copy, Debug)]
+struct RoleOptions {
+    ttl: Duration,
+    grace: Duration,
+    stall_timeout: Option<Duration>,
+}
+
+impl Default for RoleOptions {
+    fn default() -> Self {
+        Self { ttl: Duration::from_secs(10), grace: Duration::from_secs(5), stall_timeout: None }
+    }
+}
+
+/// Creates a loop that runs a future of `serve` with each new session.
+///
+/// The future acquires the role, calls [`Tenure::begin`], and works. It is dropped when the session
+/// is lost. After a stop it is dropped too: at once before `begin`, and otherwise after the grace
+/// period. `kind` and `name` describe the role in the log.
+///
+/// Pass a plain closure that calls an `async fn` with owned arguments, and bound the work of the
+/// user by `AsyncFnOnce + Clone`. With `AsyncFnMut`, the compiler cannot prove that the loop is
+/// `Send` if the work captures a reference.
+pub(super) fn keep_role<S, F, E, K, O>(
+    store: &Store,
+    kind: &str,
+    name: &[u8],
+    own_options: O,
+    serve: S,
+) -> RoleLoop<impl Future<Output = Result<(), E>> + use<S, F, E, K, O>, O>
+where
+    S: FnMut(Tenure) -> F,
+    F: Future<Output = Result<(), E>>,
+    E: WorkError<K>,
+{
+    let control = Arc::new(RoleControl::new(store, format!("{kind} {}", name.escape_ascii())));
+    let tenures = TenureRunner::new(Arc::clone(&control)).run(serve);
+    RoleLoop { control, tenures: Some(Box::pin(tenures)), own_options }
+}
+
+impl<F, O, E> RoleLoop<F, O>
+where
+    F: Future<Output = Result<(), E>>,
+    E: From<Error>,
+{
+    /// Sets the TTL of the sessions: how long others wait after this process has died.
+    ///
+    /// The default is 10 s. A TTL below the [minimum](crate::lease::OpenSession) is raised.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.control.change_options(|options| options.ttl = ttl);
+        self
+    }
+
+    /// Stops in order when `stop` completes. Its output is ignored.
+    ///
+    /// The work [learns of the stop](crate::lock::LockGuard::stopping), and can finish within the
+    /// [`grace`](Self::grace) period. After that it is dropped. The loop then releases the role,
+    /// closes its session, and returns `Ok`, unless the work has failed with an error that is not
+    /// transient. A loop that does not hold the role stops at once.
+    ///
+    /// The loop polls `stop` in its own task. To stop work that blocks its thread, use
+    /// [`RoleHandle::stop`].
+    pub fn until<S: Future>(
+        self,
+        stop: S,
+    ) -> RoleLoop<impl Future<Output = Result<(), E>> + use<F, O, E, S>, O> {
+        let Self { control, tenures, own_options } = self;
+        let tenures = tenures.map(|it| Box::pin(run_and_stop(it, stop, Arc::clone(&control))));
+        RoleLoop { control, tenures, own_options }
+    }
+
+    /// Sets how long the work can continue after it was asked to stop. The default is 5 s.
+    pub fn grace(self, grace: Duration) -> Self {
+        self.control.change_options(|options| options.grace = grace);
+        self
+    }
+
+    /// Gives up the role if the loop is not polled for `timeout`, which is at least 100 ms.
+    ///
+    /// By default, the node renews the session as long as the process runs, even if the thread of
+    /// the work is deadlocked. With this option, the node suspends the renewals after `timeout`.
+    /// Unless the loop is polled again in time, the session expires at most one TTL later.
+    ///
+    /// Work that is idle at an `await` keeps the role, because a timer wakes the loop. So the
+    /// option does not detect a future that never completes. Blocking work must reach an `await`
+    /// that yields within each `timeout`.
+    pub fn stall_timeout(self, timeout: Duration) -> Self {
+        self.control.change_options(|options| options.stall_timeout = Some(timeout));
+        self
+    }
+
+    /// Returns a handle with which other tasks observe the role, resign, or stop the loop.
+    pub fn handle(&self) -> RoleHandle {
+        RoleHandle::new(Arc::clone(&self.control))
+    }
+
+    /// Runs the loop on this thread, and blocks until it ends.
+    ///
+    /// The work of a leader or of a lock can block too. A thread cannot be stopped from outside, so
+    /// such work must check [`is_stopping`](crate::lock::LockGuard::is_stopping) before each step.
+    ///
+    /// Do not use this on a thread of an async runtime: await the loop there.
+    ///
+    /// # Errors
+    ///
+    /// The errors that are listed in the documentation of this type.
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let lead = store.election("cron").lead("node 3", async |leadership| {
+    ///     while !leadership.is_stopping() {
+    ///         leadership.store().put("last-job", "backup").wait()?;
+    ///     }
+    ///     Ok(())
+    /// });
+    /// lead.wait()
+    /// # }
+    /// ```
+    pub fn wait(mut self) -> Result<(), E> {
+        let store = self.control.store.clone();
+        store
+            .block_on(None, |context| Pin::new(&mut self).poll(context))
+            .unwrap_or_else(|| Err(store.shutdown_error().into()))
+    }
+}
+
+/// Runs `tenures`, and asks them to stop when `stop` completes.
+async fn run_and_stop<F: Future>(
+    mut tenures: Pin<Box<F>>,
+    stop: impl Future,
+    control: Arc<RoleControl>,
+) -> F::Output {
+    let mut stop = pin!(stop.fuse());
+    poll_fn(|context| {
+        if stop.as_mut().poll(context).is_ready() {
+            control.stop();
+        }
+        tenures.as_mut().poll(context)
+    })
+    .await
+}
+
+/// The options are never pinned.
+impl<F, O> Unpin for RoleLoop<F, O> {}
+
+impl<F, O, E> Future for RoleLoop<F, O>
+where
+    F: Future<Output = Result<(), E>>,
+    E: From<Error>,
+{
+    type Output = Result<(), E>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Some(tenures) = &mut self.tenures else {
+            return Poll::Ready(Err(polled_after_completion().into()));
+        };
+        let result = ready!(tenures.as_mut().poll(context));
+        self.tenures = None;
+        Poll::Ready(result)
+    }
+}
+
+impl<F, O> fmt::Debug for RoleLoop<F, O> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RoleLoop").field("role", &self.control.label).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,183 @@
+//! The tenures of a role, and the pauses between them.
+
+use std::future::{Future, pending};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::handle::{HeldRole, RoleControl};
+use super::{RoleOptions, StopSignal, WorkError, run_unless};
+use crate::api::call::wait_for_timer;
+use crate::api::{Session, SessionRef, Store};
+use crate::coordination::guard::LockGuard;
+use crate::error::{Error, ErrorKind, Result};
+use crate::time::Instant;
+
+/// The first pause after a failure, so that immediate errors cause no busy loop.
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+
+/// The longest pause. Work that has run for this time counts as a success.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+
+/// The minimum time between two log events about the same kind of error.
+const LOG_PAUSE: Duration = Duration::from_secs(60);
+
+/// A shorter stall timeout would take ordinary delays of the scheduler for stalls.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// One pass of the loop: a session with which a role is acquired and held.
+pub(in crate::coordination) struct Tenure {
+    /// Does not keep the session open.
+    pub(in crate::coordination) session: Session,
+    /// Raised when the work must finish. It then has the time `grace`.
+    pub(in crate::coordination) stop: StopSignal,
+    pub(in crate::coordination) grace: Duration,
+    control: Arc<RoleControl>,
+}
+
+impl Tenure {
+    /// Records that the role is held: with `guard`, or else with the session alone.
+    pub(in crate::coordination) fn begin(&self, guard: Option<&LockGuard>) {
+        let fence = guard.map(|guard| Arc::clone(&**guard.entry()));
+        let (session, since) = (self.session.clone(), self.control.store.now());
+        self.control.set_held(Some(HeldRole { session, fence, since }));
+    }
+
+    /// Returns the future that completes when the work must be dropped after a stop.
+    fn overdue(&self) -> impl Future<Output = ()> + use<> {
+        let (control, stop, grace) = (Arc::clone(&self.control), self.stop.clone(), self.grace);
+        async move {
+            stop.raised().await;
+            if control.has_gained() {
+                // Without a timer, the work is dropped at once.
+                drop(wait_for_timer(&control.store, grace).await);
+            }
+        }
+    }
+}
+
+/// Runs one tenure after the other. Dropping it reports the end of the loop.
+pub(super) struct TenureRunner {
+    control: Arc<RoleControl>,
+    backoff: RoleBackoff,
+    /// The kind and the time of the last error that was logged.
+    logged: Option<(ErrorKind, Instant)>,
+}
+
+impl TenureRunner {
+    pub(super) fn new(control: Arc<RoleControl>) -> Self {
+        Self { control, backoff: RoleBackoff::default(), logged: None }
+    }
+
+    pub(super) async fn run<S, F, E, K>(mut self, mut serve: S) -> Result<(), E>
+    where
+        S: FnMut(Tenure) -> F,
+        F: Future<Output = Result<(), E>>,
+        E: WorkError<K>,
+    {
+        let (store, options) = (self.control.store.clone(), self.control.options());
+        check_options(&options)?;
+        while let Some(stop) = self.control.start_tenure() {
+            let mut held_for = Duration::ZERO;
+            let result = match run_unless(stop.raised(), store.session(options.ttl)).await {
+                Err(()) => break,
+                Ok(Err(error)) => Err(error),
+                Ok(Ok(session)) => {
+                    let session_ref = SessionRef::new(&store, &session)?;
+                    let tenure = Tenure {
+                        session: Session::shared(&session_ref),
+                        stop: stop.clone(),
+                        grace: options.grace,
+                        control: Arc::clone(&self.control),
+                    };
+                    let overdue = tenure.overdue();
+                    let served = Box::pin(run_unless(overdue, serve(tenure)));
+                    let watched = run_unless(report_polls(&store, &session_ref, &options), served);
+                    let result = session_ref.run(watched).await;
+                    // A resignation that arrives after the work has returned must not repeat it.
+                    let is_done = !stop.is_raised();
+                    if let Some(held) = self.control.set_held(None) {
+                        held_for = store.now().since(held.since);
+                    }
+                    // This releases the role. If it fails, the node revokes the lease later.
+                    drop(session.close().await);
+                    result.map(|served| served.map_or(Ok(false), |it| it.map(|()| is_done)))
+                }
+            };
+            match result {
+                Ok(Ok(true)) => break,
+                Ok(Ok(false)) => self.backoff = RoleBackoff::default(),
+                Ok(Err(failure)) => match failure.store_error().filter(|it| it.is_transient()) {
+                    Some(error) => self.log_error(error),
+                    None => return Err(failure),
+                },
+                Err(error) if error.is_transient() => self.log_error(&error),
+                Err(error) => return Err(error.into()),
+            }
+            self.pause(held_for).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits before the next tenure, unless the loop must stop.
+    async fn pause(&mut self, held_for: Duration) -> Result<()> {
+        let RoleControl { store, loop_stop, .. } = &*self.control;
+        let pause = async {
+            // No tenure through a handle with a lost fence can succeed.
+            store.scope().check_fences()?;
+            wait_for_timer(store, self.backoff.next_pause(held_for)).await
+        };
+        run_unless(loop_stop.raised(), pause).await.unwrap_or(Ok(()))
+    }
+
+    fn log_error(&mut self, error: &Error) {
+        let now = self.control.store.now();
+        if self.logged.is_none_or(|(kind, at)| kind != error.kind() || now.since(at) >= LOG_PAUSE) {
+            self.logged = Some((error.kind(), now));
+            let role = &self.control.label;
+            tracing::warn!(%role, %error, "a role continues after an error");
+        }
+    }
+}
+
+impl Drop for TenureRunner {
+    fn drop(&mut self) {
+        self.control.end();
+    }
+}
+
+fn check_options(options: &RoleOptions) -> Result<()> {
+    match options.stall_timeout {
+        Some(timeout) if timeout < MIN_STALL_TIMEOUT => Err(Error::invalid(format!(
+            "the stall timeout is too short: {timeout:?} (minimum {MIN_STALL_TIMEOUT:?})"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Lets the node renew the session only while this future is polled. Completes only with an error.
+async fn report_polls(store: &Store, session_ref: &SessionRef, options: &RoleOptions) -> Error {
+    let Some(timeout) = options.stall_timeout else { return pending().await };
+    // The stall can begin just before the timer expires.
+    let interval = timeout / 4;
+    loop {
+        session_ref.renew_for(timeout.saturating_add(interval));
+        if let Err(error) = wait_for_timer(store, interval).await {
+            return error;
+        }
+    }
+}
+
+/// The pauses between the runs of work that fails.
+#[derive(Debug, Default)]
+pub(in crate::coordination) struct RoleBackoff {
+    last_pause: Duration,
+}
+
+impl RoleBackoff {
+    /// Returns the pause after work that has run for `ran_for`.
+    pub(in crate::coordination) fn next_pause(&mut self, ran_for: Duration) -> Duration {
+        let doubled = if ran_for < MAX_PAUSE { self.last_pause * 2 } else { Duration::ZERO };
+        self.last_pause = doubled.clamp(MIN_PAUSE, MAX_PAUSE);
+        self.last_pause
+    }
+}

@@ -1,0 +1,180 @@
+//! The loop, with a lock as its role. The tests of elections cover errors and losses.
+
+use std::cell::{Cell, RefCell};
+use std::future::pending;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::*;
+use crate::api::tests::fake::FakeNode;
+use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, poll_once, responding_node};
+use crate::coordination::LockGuard;
+use crate::error::{ErrorKind, Result};
+
+const MS: Duration = Duration::from_millis(1);
+const GRACE: Duration = Duration::from_secs(2);
+
+fn is_released(store: &Store) -> bool {
+    all_keys(store).is_empty() && store.leases().wait().unwrap().leases.is_empty()
+}
+
+fn status(handle: &RoleHandle) -> (bool, u64, bool) {
+    let RoleStatus { is_held, gains, has_ended } = handle.status();
+    (is_held, gains, has_ended)
+}
+
+fn advance<F: Future + Unpin>(node: &FakeNode, span: Duration, role: &mut F) -> Option<F::Output> {
+    node.advance_clock(span);
+    notify_and_poll(node, role)
+}
+
+/// REC-44
+#[test]
+fn the_pause_grows_to_a_bound_and_is_short_again_after_a_success() {
+    let (node, store) = responding_node();
+    let (runs, run_time) = (Cell::new(0), Cell::new(Duration::ZERO));
+    let mut role = store.lock("l").hold(async |_| {
+        runs.set(runs.get() + 1);
+        node.advance_clock(run_time.take());
+        Err(Error::new(ErrorKind::Timeout, "no majority"))
+    });
+    assert!(poll_once(&mut role).is_none());
+    for (run, pause) in (1..).zip([100, 200, 400, 800, 1600, 3200, 5000, 5000, 100, 200]) {
+        assert!(advance(&node, MS * (pause - 1), &mut role).is_none());
+        assert_eq!(runs.get(), run);
+        run_time.set(if run == 8 { MS * 5000 } else { Duration::ZERO });
+        assert!(advance(&node, MS, &mut role).is_none());
+        assert_eq!(runs.get(), run + 1);
+    }
+    role.handle().stop();
+    poll_once(&mut role).expect("a stop ends the pause").unwrap();
+}
+
+/// REC-60
+#[test]
+fn work_that_is_asked_to_stop_can_still_write() {
+    let (_, store) = responding_node();
+    let stop = StopSignal::default();
+    let role = store.lock("l").hold(async |guard| -> Result<()> {
+        assert!(!guard.is_stopping());
+        guard.stopping().await;
+        assert!(guard.is_stopping() && !guard.is_lost());
+        guard.store().put("saved", "").await.map(drop)
+    });
+    let mut role = role.until(stop.raised());
+    assert!(poll_once(&mut role).is_none());
+    stop.raise();
+    poll_once(&mut role).unwrap().unwrap();
+    assert_eq!(store.delete("saved").wait().unwrap().deleted, 1);
+    assert!(is_released(&store));
+    assert!(poll_once(&mut role).unwrap().unwrap_err().is_invalid());
+}
+
+/// REC-60
+#[test]
+fn only_a_holder_has_a_grace_period() {
+    let (node, store) = responding_node();
+    let hold = || store.lock("l").hold(async |_| pending::<Result<()>>().await).grace(GRACE);
+    let (mut holder, mut waiter) = (hold(), hold());
+    assert!(poll_once(&mut holder).is_none() && poll_once(&mut waiter).is_none());
+    waiter.handle().stop();
+    poll_once(&mut waiter).unwrap().unwrap();
+    holder.handle().stop();
+    assert!(poll_once(&mut holder).is_none());
+    assert!(advance(&node, GRACE - MS, &mut holder).is_none());
+    assert_eq!(all_keys(&store).len(), 1);
+    advance(&node, MS, &mut holder).unwrap().unwrap();
+    assert!(is_released(&store));
+}
+
+/// REC-60
+#[test]
+fn a_stop_reports_only_errors_that_are_not_transient() {
+    let (_, store) = responding_node();
+    for (kind, is_ok) in [(ErrorKind::Timeout, true), (ErrorKind::Invalid, false)] {
+        let mut role = store.lock("l").hold(async |guard| {
+            guard.stopping().await;
+            Err(Error::new(kind, "an error of the work"))
+        });
+        assert!(poll_once(&mut role).is_none());
+        role.handle().stop();
+        assert_eq!(poll_once(&mut role).unwrap().is_ok(), is_ok);
+    }
+}
+
+/// REC-61
+#[test]
+fn a_host_observes_gains_and_losses_and_resigns() {
+    let (node, store) = responding_node();
+    let hold = || {
+        store.lock("l").hold(async |guard| -> Result<()> {
+            guard.stopping().await;
+            Ok(())
+        })
+    };
+    let (mut first, mut second) = (hold(), hold());
+    let (handle, other) = (first.handle(), second.handle());
+    let mut gained = handle.changed(handle.status());
+    assert!(poll_once(&mut gained).is_none());
+    assert!(poll_once(&mut first).is_none() && poll_once(&mut second).is_none());
+    assert!(poll_once(&mut gained).is_some());
+    assert_eq!((status(&handle), status(&other)), ((true, 1, false), (false, 0, false)));
+
+    let held = handle.status();
+    other.resign();
+    handle.resign();
+    assert!(poll_once(&mut first).is_none(), "a resignation does not end the loop");
+    assert!(notify_and_poll(&node, &mut second).is_none());
+    assert_eq!((status(&handle), status(&other)), ((false, 1, false), (true, 1, false)));
+    drop(second);
+    assert_eq!(status(&other), (false, 1, true));
+    assert!(advance(&node, MS * 100, &mut first).is_none());
+    assert_eq!(status(&handle), (true, 2, false));
+    assert!(poll_once(&mut handle.changed(held)).is_some(), "a slow observer notices the loss");
+
+    // The loop is not polled, as if its work blocked.
+    let mut lost = handle.changed(handle.status());
+    assert!(poll_once(&mut lost).is_none());
+    node.advance_clock(MS * 10_000);
+    assert!(poll_once(&mut lost).is_some());
+    assert_eq!(status(&handle), (false, 2, false));
+}
+
+/// REC-44
+#[test]
+fn the_guard_of_the_work_neither_keeps_nor_releases_the_role() {
+    let (_, store) = responding_node();
+    let mut role = store.lock("l").hold(|_| pending::<Result<()>>());
+    assert!(poll_once(&mut role).is_none());
+    assert!(role.handle().status().is_held);
+    drop(role);
+    assert!(is_released(&store));
+
+    let kept: RefCell<Option<LockGuard>> = RefCell::default();
+    let keep = async |guard| -> Result<()> {
+        kept.replace(Some(guard));
+        Ok(())
+    };
+    store.lock("l").hold(keep).wait().unwrap();
+    assert!(is_released(&store));
+    assert!(kept.take().unwrap().store().put("k", "").wait().unwrap_err().is_lost());
+}
+
+/// REC-44
+#[test]
+fn a_panic_releases_the_role() {
+    let (_, store) = responding_node();
+    let mut role = store.lock("l").hold(async |_| -> Result<()> { panic!("a bug of the work") });
+    assert!(catch_unwind(AssertUnwindSafe(|| poll_once(&mut role))).is_err());
+    assert!(is_released(&store));
+    assert_eq!(status(&role.handle()), (false, 1, true));
+}
+
+/// REC-62
+#[test]
+fn a_stall_timeout_has_a_minimum() {
+    let (_, store) = responding_node();
+    let hold = |timeout| store.lock("l").hold(async |_| Ok(())).stall_timeout(timeout).wait();
+    let error: Error = hold(MS * 99).unwrap_err();
+    assert!(error.is_invalid() && error.to_string().contains("99ms (minimum 100ms)"), "{error}");
+    hold(Duration::MAX).unwrap();
+}

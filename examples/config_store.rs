@@ -21,7 +21,6 @@
 use std::thread;
 use std::time::Duration;
 
-use quorate::txn::Branch;
 use quorate::typed::{Codec, Json, Typed, TypedStore};
 use quorate::{Compare, Config, LocalNetwork, Node, Op, Revision, Store};
 use serde::{Deserialize, Serialize};
@@ -52,12 +51,12 @@ fn replace(
     let unchanged = Compare::mod_revision("db").equals(seen.kv.mod_revision());
     let put = Op::put("db", Json::encode(new)?);
     let txn = service.store().txn().when(unchanged).then(put).or_else(Op::get("db"));
-    match txn.wait()?.branch {
-        Branch::Then(put) => Ok(Ok(put.header.revision)),
-        Branch::Else(got) => {
-            Ok(Err(service.decode(got.kv.ok_or("the settings were deleted")?)?.value))
-        }
+    let done = txn.wait()?;
+    if done.succeeded() {
+        return Ok(Ok(done.header.revision));
     }
+    let current = done.get(0)?.kv.clone().ok_or("the settings were deleted")?;
+    Ok(Err(service.decode(current)?.value))
 }
 
 /// Adds a worker. Concurrent updates are never lost, because conflicting ones are repeated.

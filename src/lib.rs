@@ -101,7 +101,7 @@
 //!   [`Put::prev_value`](kv::Put::prev_value)
 //! - Delete a key or a range: [`Store::delete`]; also return the values:
 //!   [`Delete::prev_values`](kv::Delete::prev_values)
-//! - Compare and write atomically: [`Store::txn`], [`Compare`], [`Op`], [`Branch`](txn::Branch)
+//! - Compare and write atomically: [`Store::txn`], [`Compare`], [`Op`]
 //! - Read, compute and write atomically, with retries after conflicts: [`Store::transact`]
 //!
 //! **Read**
@@ -387,8 +387,8 @@ pub mod election {
 pub mod kv {
     pub use crate::api::{
         Attributes, ChunkIter, ChunkedRead, Compact, CompactResponse, Delete, DeleteResponse, Get,
-        GetResponse, HashRead, HashResponse, NextChunk, Operation, Put, PutResponse, RangeChunks,
-        RangeRead, RangeResponse,
+        GetResponse, HashRead, HashResponse, NextChunk, Put, PutResponse, RangeChunks, RangeRead,
+        RangeResponse,
     };
 }
 
@@ -458,7 +458,7 @@ pub mod members {
 /// ```
 pub mod queue {
     pub use crate::api::{Enqueue, EnqueueResponse, QueueItem};
-    pub use crate::coordination::{Ack, AckResponse, ClaimedItem, PriorityQueue, Queue};
+    pub use crate::coordination::{Ack, ClaimedItem, PriorityQueue, Queue};
 }
 
 /// The loop that keeps a role, such as a leadership or a lock.
@@ -491,8 +491,8 @@ pub mod role {
 /// ```
 pub mod txn {
     pub use crate::api::{
-        Branch, Isolation, OpResponse, Operand, Transact, TransactResponse, Transaction, Txn,
-        TxnOp, TxnOps, TxnResponse,
+        IntoOps, Isolation, OpResponse, Operand, Transact, TransactResponse, Transaction, Txn,
+        TxnOp, TxnResponse,
     };
 }
 

@@ -123,7 +123,7 @@ fn frequent_compactions_leave_no_sparse_pages() {
         let ops = (0..50).flat_map(|number| {
             let kept = Op::put(format!("kept/{round}/{number}"), "");
             let put = move |part| Op::put(format!("busy/{number}/{part}"), vec![7; 1_900]);
-            (0..8).map(put).chain([kept]).map(Op::from)
+            (0..8).map(put).chain([kept])
         });
         store.txn().then(ops.collect::<Vec<Op>>()).wait().unwrap();
         store.delete("busy/".."busy0").wait().unwrap();

@@ -354,8 +354,8 @@ pub(crate) fn block_on<T>(
 /// Implements the timeout, the blocking methods and the future of a builder that has a field
 /// `call`.
 macro_rules! impl_call {
-    ($builder:ident $(<$($param:ident: $bound:path),+>)? -> $response:ty) => {
-        impl $(<$($param: $bound),+>)? $builder $(<$($param),+>)? {
+    ($builder:ident -> $response:ty) => {
+        impl $builder {
             /// Sets the timeout of the request: see [`Call::timeout`](crate::Call::timeout).
             pub fn timeout(mut self, timeout: ::std::time::Duration) -> Self {
                 self.call.set_timeout(timeout);
@@ -383,9 +383,7 @@ macro_rules! impl_call {
             }
         }
 
-        impl $(<$($param: $bound),+>)? $crate::api::call::BuiltRequest
-            for $builder $(<$($param),+>)?
-        {
+        impl $crate::api::call::BuiltRequest for $builder {
             type Response = $response;
 
             fn with_timeout(self, timeout: ::std::time::Duration) -> Self {
@@ -397,7 +395,7 @@ macro_rules! impl_call {
             }
         }
 
-        impl $(<$($param: $bound),+>)? ::std::future::Future for $builder $(<$($param),+>)? {
+        impl ::std::future::Future for $builder {
             type Output = crate::Result<$response>;
 
             fn poll(

@@ -18,9 +18,9 @@ use std::{fmt, mem};
 use bytes::Bytes;
 use futures_core::stream::{FusedStream, Stream};
 
-use super::operation::{Operation, Read, ReadQuery};
+use super::read_query::{Read, ReadQuery, impl_freshness_options};
 use crate::api::Store;
-use crate::api::call::{FromResponse, PendingResponse, Steps};
+use crate::api::call::{FromResponse, MethodCall, PendingResponse, Steps, impl_call};
 use crate::backend::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
 use crate::error::Result;
 use crate::ids::Revision;
@@ -39,8 +39,8 @@ const DEFAULT_CHUNK_BYTES: usize = 1 << 20;
 /// A request that reads a range in chunks, created by [`Store::chunks`].
 ///
 /// The response is a stream of the chunks. The request determines the revision of all chunks.
-/// By default it is linearizable. [`serializable`](Operation::serializable),
-/// [`at_least`](Operation::at_least) and [`max_staleness`](Operation::max_staleness) allow older
+/// By default it is linearizable. [`serializable`](Self::serializable),
+/// [`at_least`](Self::at_least) and [`max_staleness`](Self::max_staleness) allow older
 /// data.
 ///
 /// # Errors
@@ -59,10 +59,17 @@ const DEFAULT_CHUNK_BYTES: usize = 1 << 20;
 /// # Ok(())
 /// # }
 /// ```
-pub type ChunkedRead = Operation<RangeChunks, Read<ChunksQuery>>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct ChunkedRead {
+    pub(in crate::api) call: MethodCall<Read<ChunksQuery>>,
+}
+
+impl_call!(ChunkedRead -> RangeChunks);
+impl_freshness_options!(ChunkedRead);
 
 #[derive(Debug)]
-pub struct ChunksQuery {
+pub(crate) struct ChunksQuery {
     /// The query for the first chunk.
     first: ChunkQuery,
     /// The maximum number of keys in any chunk.
@@ -149,19 +156,19 @@ impl ChunksQuery {
 impl ChunkedRead {
     /// Reads the state at `revision`, like [`Get::at`](crate::kv::Get::at).
     pub fn at(mut self, revision: Revision) -> Self {
-        self.method_mut().query.first.at = Some(revision);
+        self.call.method_mut().query.first.at = Some(revision);
         self
     }
 
     /// Returns keys without their values. Revisions, versions and leases are still returned.
     pub fn keys_only(mut self) -> Self {
-        self.method_mut().query.first.keys_only = true;
+        self.call.method_mut().query.first.keys_only = true;
         self
     }
 
     /// Sets the maximum number of keys in a chunk. The default is 1,000, and 0 means 1.
     pub fn chunk_keys(mut self, keys: usize) -> Self {
-        let query = &mut self.method_mut().query;
+        let query = &mut self.call.method_mut().query;
         query.max_keys = keys.max(1);
         query.first.max_keys = query.max_keys.min(FIRST_CHUNK_KEYS);
         self
@@ -171,7 +178,7 @@ impl ChunkedRead {
     ///
     /// A chunk contains at least one key, even if that exceeds the limit.
     pub fn chunk_bytes(mut self, bytes: usize) -> Self {
-        self.method_mut().query.first.max_bytes = bytes;
+        self.call.method_mut().query.first.max_bytes = bytes;
         self
     }
 }

@@ -4,10 +4,10 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
+use super::Store;
 use super::call::{CallContext, FromResponse, MethodCall, PlainMethod, on_response};
 use super::kv::encode_command;
-use super::txn::{BranchOps, Compare, Op, Txn, TxnOps, TxnResponse};
-use super::{Delete, Store};
+use super::txn::{Compare, Op, Txn, TxnResponse};
 use crate::backend::Request;
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
@@ -41,7 +41,7 @@ impl KeyDeletion {
         Self { store: store.unfenced(), key, lease, age }
     }
 
-    pub(crate) fn txn(&self) -> Txn<Delete<()>> {
+    pub(crate) fn txn(&self) -> Txn {
         let key = || self.key.clone();
         let age = match self.age {
             KeyAge::CreatedAt(at) => Compare::create_revision(key()).equals(at),
@@ -86,9 +86,7 @@ impl Store {
     }
 }
 
-type ResponseOf<T, E> = TxnResponse<<T as BranchOps>::Response, <E as BranchOps>::Response>;
-
-type Cleanup<T, E> = Box<dyn FnOnce(Result<&ResponseOf<T, E>, &Error>) + Send>;
+type Cleanup = Box<dyn FnOnce(Result<&TxnResponse, &Error>) + Send>;
 
 /// A transaction that writes, and whose `cleanup` runs after an error or if the caller goes away.
 ///
@@ -96,16 +94,16 @@ type Cleanup<T, E> = Box<dyn FnOnce(Result<&ResponseOf<T, E>, &Error>) + Send>;
 /// that, it does not run: the backend no longer renews the lease, so the key expires.
 ///
 /// The keys in its response have no values.
-pub(crate) struct TrackedTxn<T: TxnOps + 'static, E: TxnOps + 'static> {
+pub(crate) struct TrackedTxn {
     call: MethodCall<PlainMethod<CommandResponse, true>>,
     /// The builder converts the response. `None` after the response.
-    pending: Option<(Txn<T, E>, Cleanup<T, E>)>,
+    pending: Option<(Txn, Cleanup)>,
 }
 
-impl<T: TxnOps + 'static, E: TxnOps + 'static> TrackedTxn<T, E> {
+impl TrackedTxn {
     pub(crate) fn new(
-        txn: Txn<T, E>,
-        cleanup: impl FnOnce(Result<&ResponseOf<T, E>, &Error>) + Send + 'static,
+        txn: Txn,
+        cleanup: impl FnOnce(Result<&TxnResponse, &Error>) + Send + 'static,
     ) -> Result<Self> {
         let store = txn.call.store();
         match txn.call.to_command().and_then(|txn| encode_command(store, &Command::Txn(txn))) {
@@ -120,12 +118,12 @@ impl<T: TxnOps + 'static, E: TxnOps + 'static> TrackedTxn<T, E> {
         }
     }
 
-    pub(crate) async fn run(mut self, context: &CallContext) -> Result<ResponseOf<T, E>> {
+    pub(crate) async fn run(mut self, context: &CallContext) -> Result<TxnResponse> {
         let result = self.call.complete(context).await;
         self.finish(result)
     }
 
-    fn finish(mut self, result: Result<CommandResponse>) -> Result<ResponseOf<T, E>> {
+    fn finish(mut self, result: Result<CommandResponse>) -> Result<TxnResponse> {
         let (txn, cleanup) = self.pending.take().expect("only this method and `drop` take it");
         result
             .and_then(|response| txn.call.convert_applied(response))
@@ -133,7 +131,7 @@ impl<T: TxnOps + 'static, E: TxnOps + 'static> TrackedTxn<T, E> {
     }
 }
 
-impl<T: TxnOps + 'static, E: TxnOps + 'static> Drop for TrackedTxn<T, E> {
+impl Drop for TrackedTxn {
     fn drop(&mut self) {
         let Some(receiver) = self.call.take_receiver() else { return };
         let Some((txn, cleanup)) = self.pending.take() else { return };

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::call::{Call, CallContext, Method, PendingResponse, Steps, SubmitContext, Submitted};
 use super::chunks::read_chunk;
-use super::operation::{Read, ReadQuery, read_in_steps};
+use super::read_query::{Read, ReadQuery, read_in_steps};
 use super::{Scope, Store, Watch, Watcher};
 use crate::backend::{Freshness, LocalData, Lookup, Request, Response};
 use crate::error::{Error, Result};

@@ -5,20 +5,17 @@ mod tests;
 
 use bytes::{Bytes, BytesMut};
 use std::mem;
-use std::sync::Arc;
 
-use super::call::{Method, Steps, SubmitContext, Submitted};
+use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use super::fence::check_fence_count;
-use super::operation::{Operation, Target};
 use super::response::{DeleteResponse, PutResponse};
-use super::scope::Scope;
-use super::txn::{OpMethod, mismatch_error};
+use super::txn::{Op, OpKind};
 use crate::api::Store;
 use crate::backend::Limits;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
 use crate::mvcc::KeyRange;
-use crate::state_machine::txn::{DeleteCommand, OpCommand, OpCommandResponse, PutCommand};
+use crate::state_machine::txn::{DeleteCommand, PutCommand};
 use crate::state_machine::{Command, CommandResponse, Restriction};
 
 /// An upper bound for what the stamp of a client adds to a command: a name and three numbers.
@@ -27,10 +24,10 @@ const MAX_STAMP_BYTES: usize = 320;
 /// The number of operations that a client's transaction may have in any case.
 pub(crate) const MIN_RELAYED_TXN_OPS: usize = 8;
 
-/// Writes a value under a key. Created by [`Store::put`] and [`Op::put`](crate::Op::put).
+/// Writes a value under a key. Created by [`Store::put`].
 ///
 /// Every put creates a new revision, even if the value does not change. The request completes when
-/// a majority of the members has the put on disk.
+/// a majority of the members has the put on disk. A put can also be an [`Op`] of a transaction.
 ///
 /// # Errors
 ///
@@ -59,13 +56,19 @@ pub(crate) const MIN_RELAYED_TXN_OPS: usize = 8;
 /// # Ok(())
 /// # }
 /// ```
-pub type Put<T = Store> = Operation<PutResponse, PutMethod, T>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct Put {
+    pub(in crate::api) call: MethodCall<PutMethod>,
+}
 
-#[derive(Clone, Debug)]
-pub struct PutMethod {
+impl_call!(Put -> PutResponse);
+
+#[derive(Debug)]
+pub(crate) struct PutMethod {
     put: PutCommand,
     /// The error of the codec, if it could not encode the value. The put fails with it.
-    encoding_error: Option<Arc<Error>>,
+    encoding_error: Option<Box<Error>>,
 }
 
 impl PutMethod {
@@ -74,10 +77,10 @@ impl PutMethod {
     }
 }
 
-impl<T: Target> Put<T> {
+impl Put {
     /// Returns the previous value of the key.
     pub fn prev_value(mut self) -> Self {
-        self.method_mut().put.prev = true;
+        self.call.method_mut().put.prev = true;
         self
     }
 
@@ -89,7 +92,7 @@ impl<T: Target> Put<T> {
     /// the lease does not exist when the put is applied. The same happens if the lease was granted
     /// in a [scope](Store::scoped) that does not contain the key.
     pub fn lease(mut self, lease: LeaseId) -> Self {
-        self.method_mut().put.lease = lease;
+        self.call.method_mut().put.lease = lease;
         self
     }
 
@@ -99,7 +102,7 @@ impl<T: Target> Put<T> {
     /// [`ignore_lease`](Self::ignore_lease) is set too. If the key does not exist, the put fails
     /// with [`is_key_not_found`](Error::is_key_not_found).
     pub fn ignore_value(mut self) -> Self {
-        self.method_mut().put.ignore_value = true;
+        self.call.method_mut().put.ignore_value = true;
         self
     }
 
@@ -107,13 +110,13 @@ impl<T: Target> Put<T> {
     ///
     /// If the key does not exist, the put fails with [`is_key_not_found`](Error::is_key_not_found).
     pub fn ignore_lease(mut self) -> Self {
-        self.method_mut().put.ignore_lease = true;
+        self.call.method_mut().put.ignore_lease = true;
         self
     }
 
     #[cfg(feature = "serde")]
     pub(super) fn with_encoding_error(mut self, error: Error) -> Self {
-        self.method_mut().encoding_error = Some(Arc::new(error));
+        self.call.method_mut().encoding_error = Some(Box::new(error));
         self
     }
 }
@@ -143,24 +146,16 @@ impl Method for PutMethod {
     }
 }
 
-impl OpMethod for PutMethod {
-    fn to_command(&self, scope: &Scope) -> Result<OpCommand> {
-        if let Some(error) = &self.encoding_error {
-            return Err(error.duplicate());
-        }
-        let key = scope.full_key(self.put.key.clone())?;
-        Ok(OpCommand::Put(PutCommand { key, ..self.put.clone() }))
-    }
-
-    fn convert_response(store: &Store, response: OpCommandResponse) -> Result<PutResponse> {
-        let OpCommandResponse::Put { revision, prev } = response else {
-            return Err(mismatch_error(&response));
-        };
-        Ok(PutResponse::new(store, revision, prev))
+impl From<Put> for Op {
+    fn from(put: Put) -> Self {
+        Self::of_request(&put.call, |method| match &method.encoding_error {
+            Some(error) => Err(error.duplicate()),
+            None => Ok(OpKind::Put(method.put.clone())),
+        })
     }
 }
 
-/// Deletes the keys of a range. Created by [`Store::delete`] and [`Op::delete`](crate::Op::delete).
+/// Deletes the keys of a range. Created by [`Store::delete`].
 ///
 /// All keys are deleted at one revision. If the range contains no keys, the request succeeds and
 /// creates no revision.
@@ -169,7 +164,7 @@ impl OpMethod for PutMethod {
 ///
 /// A delete of more than 5,000 keys takes several steps, and a million keys take some seconds.
 /// Reads and renewals of leases continue meanwhile, and do not see the deletion before it is
-/// complete. **All other writes wait for it.** Set a longer [`timeout`](Operation::timeout) for
+/// complete. **All other writes wait for it.** Set a longer [`timeout`](Self::timeout) for
 /// them and for the delete. The same applies to a transaction with that many changes, and to the
 /// end of a lease with that many keys. The next such request waits as long again, up to 3 s.
 ///
@@ -191,10 +186,16 @@ impl OpMethod for PutMethod {
 /// # Errors
 ///
 /// The errors of [`Put`], except those that concern its value, its options or the quota.
-pub type Delete<T = Store> = Operation<DeleteResponse, DeleteMethod, T>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct Delete {
+    pub(in crate::api) call: MethodCall<DeleteMethod>,
+}
 
-#[derive(Clone, Debug)]
-pub struct DeleteMethod {
+impl_call!(Delete -> DeleteResponse);
+
+#[derive(Debug)]
+pub(crate) struct DeleteMethod {
     delete: DeleteCommand,
 }
 
@@ -202,17 +203,12 @@ impl DeleteMethod {
     pub(crate) fn new(range: KeyRange) -> Self {
         Self { delete: DeleteCommand { range, prev: false } }
     }
-
-    fn full_command(&self, scope: &Scope) -> Result<DeleteCommand> {
-        let range = scope.full_range(self.delete.range.clone())?;
-        Ok(DeleteCommand { range, prev: self.delete.prev })
-    }
 }
 
-impl<T: Target> Delete<T> {
+impl Delete {
     /// Returns the deleted keys with their values.
     pub fn prev_values(mut self) -> Self {
-        self.method_mut().delete.prev = true;
+        self.call.method_mut().delete.prev = true;
         self
     }
 }
@@ -224,7 +220,8 @@ impl Method for DeleteMethod {
     const IS_WRITE: bool = true;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        context.write(&Command::Delete(self.full_command(context.store.scope())?))
+        let range = context.store.scope().full_range(self.delete.range.clone())?;
+        context.write(&Command::Delete(DeleteCommand { range, ..self.delete }))
     }
 
     fn finish(
@@ -239,16 +236,9 @@ impl Method for DeleteMethod {
     }
 }
 
-impl OpMethod for DeleteMethod {
-    fn to_command(&self, scope: &Scope) -> Result<OpCommand> {
-        self.full_command(scope).map(OpCommand::Delete)
-    }
-
-    fn convert_response(store: &Store, response: OpCommandResponse) -> Result<DeleteResponse> {
-        let OpCommandResponse::Deleted { revision, count, prev } = response else {
-            return Err(mismatch_error(&response));
-        };
-        Ok(DeleteResponse::new(store, revision, count, prev))
+impl From<Delete> for Op {
+    fn from(delete: Delete) -> Self {
+        Self::of_request(&delete.call, |method| Ok(OpKind::Delete(method.delete.clone())))
     }
 }
 

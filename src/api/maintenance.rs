@@ -1,8 +1,9 @@
 //! Compactions and hashes.
 
-use super::call::{Method, Steps, SubmitContext, Submitted, unexpected_response, yield_now};
+use super::call::{
+    Method, MethodCall, Steps, SubmitContext, Submitted, impl_call, unexpected_response, yield_now,
+};
 use super::kv::{encode_command, write_error};
-use super::operation::Operation;
 use super::response::{CompactResponse, HashResponse, Header};
 use crate::api::Store;
 use crate::backend::{KeyHash, Lookup, Request, Response};
@@ -32,10 +33,16 @@ use crate::state_machine::{Command, CommandResponse};
 /// # Ok(())
 /// # }
 /// ```
-pub type Compact = Operation<CompactResponse, CompactMethod>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct Compact {
+    pub(in crate::api) call: MethodCall<CompactMethod>,
+}
+
+impl_call!(Compact -> CompactResponse);
 
 #[derive(Debug)]
-pub struct CompactMethod {
+pub(crate) struct CompactMethod {
     revision: Revision,
     physical: bool,
 }
@@ -56,7 +63,7 @@ impl Compact {
     /// The request never waits for a watcher. Versions that slow watchers still need stay in
     /// memory, up to [`max_watch_history_bytes`](crate::Config::max_watch_history_bytes).
     pub fn physical(mut self) -> Self {
-        self.method_mut().physical = true;
+        self.call.method_mut().physical = true;
         self
     }
 }
@@ -121,10 +128,16 @@ impl Method for CompactMethod {
 /// # Ok(())
 /// # }
 /// ```
-pub type HashRead = Operation<HashResponse, HashMethod>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct HashRead {
+    pub(in crate::api) call: MethodCall<HashMethod>,
+}
+
+impl_call!(HashRead -> HashResponse);
 
 #[derive(Debug, Default)]
-pub struct HashMethod {
+pub(crate) struct HashMethod {
     /// `None` for the current revision of this member.
     at: Option<Revision>,
 }
@@ -132,7 +145,7 @@ pub struct HashMethod {
 impl HashRead {
     /// Sets the last revision that the hash covers. Revision 0 means the current one.
     pub fn at(mut self, revision: Revision) -> Self {
-        self.method_mut().at = Some(revision);
+        self.call.method_mut().at = Some(revision);
         self
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A [`Store`] creates a *builder* for each request. The caller sets its options, and then awaits
 //! it or calls `wait`. The builder itself is the future. Puts, deletions and reads are also
-//! operations of transactions, with the same options (`operation.rs`). Calls that consist of
+//! operations of transactions, with the same options (`txn/ops.rs`). Calls that consist of
 //! several requests are in `call.rs`.
 //!
 //! A read runs on the caller's thread and uses the state of this member. If that state may be too
@@ -33,17 +33,14 @@ mod cleanup;
 mod cluster;
 mod direct_reads;
 mod fence;
-#[expect(private_bounds, reason = "no user implements these traits")]
 pub(crate) mod kv;
 pub(crate) mod lease;
 mod maintenance;
 mod members;
-#[expect(private_bounds, reason = "no user implements these traits")]
-pub(crate) mod operation;
 pub(crate) mod queue;
-#[expect(private_bounds, reason = "no user implements these traits")]
 mod read;
 mod read_completion;
+mod read_query;
 pub(crate) mod response;
 pub(crate) mod scope;
 mod session;
@@ -63,33 +60,39 @@ pub use access::Access;
 pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, Order, SortBy, decode_text};
 pub use attributes::Attributes;
 pub(crate) use attributes::attributes_changed;
-pub use cache::{Cache, CacheBuilder, CacheChange, CacheQuery};
+use cache::CacheQuery;
+pub use cache::{Cache, CacheBuilder, CacheChange};
 pub(crate) use call::block_on;
 pub use call::{Call, Notice};
-pub use chunks::{ChunkIter, ChunkedRead, ChunksQuery, NextChunk, RangeChunks};
+use chunks::ChunksQuery;
+pub use chunks::{ChunkIter, ChunkedRead, NextChunk, RangeChunks};
 pub(crate) use cleanup::{KeyAge, KeyDeletion, TrackedTxn};
 pub(crate) use cluster::{found, transfer_leader, wait_ready};
 pub(crate) use direct_reads::member_names;
 pub(crate) use fence::{Fence, FenceChanged, run_fenced};
-pub use kv::{Delete, DeleteMethod, Put, PutMethod};
-pub use lease::{Grant, GrantMethod, TimeToLive, TimeToLiveMethod};
+pub use kv::{Delete, Put};
+use kv::{DeleteMethod, PutMethod};
+pub use lease::{Grant, TimeToLive};
+use lease::{GrantMethod, TimeToLiveMethod};
 pub(crate) use lease::{keep_alive, leases, revoke};
-pub use maintenance::{Compact, CompactMethod, HashMethod, HashRead};
+pub use maintenance::{Compact, HashRead};
+use maintenance::{CompactMethod, HashMethod};
 pub use members::{MemberWatcher, Members};
-pub use operation::Operation;
 pub use queue::{Enqueue, EnqueueResponse, QueueItem};
-pub use read::{Get, GetQuery, RangeRead};
+use read::GetQuery;
+pub use read::{Get, RangeRead};
 pub use response::{
     CompactResponse, DeleteResponse, GetResponse, GrantResponse, HashResponse, Header,
     KeepAliveResponse, LeasesResponse, PutResponse, RangeResponse, RevokeResponse,
     TimeToLiveResponse,
 };
 pub(crate) use scope::Scope;
-pub use session::{OpenMethod, OpenSession, Session};
+use session::OpenMethod;
+pub use session::{OpenSession, Session};
 pub(crate) use session::{SessionRef, map_missing_lease, session_lease};
 pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
-pub use txn::{Branch, Compare, Op, OpResponse, Operand, Txn, TxnOp, TxnOps, TxnResponse};
+pub use txn::{Compare, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
 #[cfg(feature = "serde")]
 pub use typed::{
     Codec, CodecError, Json, Typed, TypedCache, TypedRangeResponse, TypedRead, TypedStore,

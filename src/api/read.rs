@@ -4,15 +4,15 @@
 mod tests;
 
 use std::mem;
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::operation::{Operation, Read, ReadQuery, Target, read_in_steps};
+use super::read_query::{Read, ReadQuery, impl_freshness_options, read_in_steps};
 use super::response::{GetResponse, Header, RangeResponse};
-use super::scope::Scope;
-use super::txn::{OpMethod, mismatch_error};
+use super::txn::{Op, OpKind};
 use crate::api::Store;
-use crate::api::call::{FromResponse, Steps, unexpected_response};
+use crate::api::call::{FromResponse, MethodCall, Steps, impl_call, unexpected_response};
 use crate::backend::{Freshness, Lookup, Response};
 use crate::error::Result;
 use crate::ids::Revision;
@@ -20,11 +20,11 @@ use crate::mvcc::{KeyRange, MvccReader, Order, Query, RangePage, SortBy};
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
 use crate::time::Instant;
 
-/// Reads one key. Created by [`Store::get`] and [`Op::get`](crate::Op::get).
+/// Reads one key. Created by [`Store::get`].
 ///
 /// By default the read is linearizable: it sees every write that any member has acknowledged before
-/// the read began. [`serializable`](Operation::serializable), [`at_least`](Operation::at_least) and
-/// [`max_staleness`](Operation::max_staleness) allow older data.
+/// the read began. [`serializable`](Self::serializable), [`at_least`](Self::at_least) and
+/// [`max_staleness`](Self::max_staleness) allow older data.
 ///
 /// # Errors
 ///
@@ -48,13 +48,19 @@ use crate::time::Instant;
 /// # Ok(())
 /// # }
 /// ```
-pub type Get<T = Store> = Operation<GetResponse, Read<GetQuery>, T>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct Get {
+    pub(in crate::api) call: MethodCall<Read<GetQuery>>,
+}
+
+impl_call!(Get -> GetResponse);
 
 #[derive(Clone, Debug)]
-pub struct GetQuery {
-    key: Bytes,
+pub(crate) struct GetQuery {
+    pub(super) key: Bytes,
     /// `None` for the newest revision.
-    at: Option<Revision>,
+    pub(super) at: Option<Revision>,
 }
 
 impl GetQuery {
@@ -63,14 +69,65 @@ impl GetQuery {
     }
 }
 
-impl<T: Target> Get<T> {
+impl Get {
     /// Reads the state at `revision`. Revision 0 means the newest state.
     ///
     /// The read fails with [`is_compacted`](crate::Error::is_compacted) if the revision has been
     /// compacted, and with [`is_future_revision`](crate::Error::is_future_revision) if it does not
     /// exist yet.
     pub fn at(mut self, revision: Revision) -> Self {
-        self.method_mut().query.at = Some(revision).filter(|revision| revision.get() > 0);
+        self.call.method_mut().query.at = Some(revision).filter(|revision| revision.get() > 0);
+        self
+    }
+
+    /// Reads the state of this member as it is, without a request to the leader.
+    ///
+    /// The state may be old, but it is consistent. This also works if there is no leader.
+    pub fn serializable(mut self) -> Self {
+        self.call.method_mut().freshness.serializable = true;
+        self
+    }
+
+    /// Accepts the state of this member if it has reached `revision`.
+    ///
+    /// Use this to read at least the data that another process has written or seen. If this member
+    /// has reached the revision, the read sends no request to the leader. Otherwise it waits like a
+    /// linearizable read. It fails with [`is_future_revision`](crate::Error::is_future_revision)
+    /// if no member has reached the revision yet. 0 means no bound.
+    ///
+    /// If [`max_staleness`](Self::max_staleness) is set too, both conditions must hold.
+    /// [`serializable`](Self::serializable) has no effect if one of the two is set.
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// // The read sees this write, whichever member has executed it.
+    /// let written = store.put("color", "green").await?.header.revision;
+    /// let read = store.get("color").at_least(written).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn at_least(mut self, revision: Revision) -> Self {
+        self.call.method_mut().freshness.at_least = revision;
+        self
+    }
+
+    /// Accepts the state of this member if it is at most `age` old.
+    ///
+    /// The state then contains every write that any member has acknowledged more than `age` before
+    /// the read. If this member knows that its state is recent enough, the read sends no request to
+    /// the leader. Otherwise it waits like a linearizable read, and the member remembers how recent
+    /// its state is. A member with frequent reads therefore contacts the leader only once per
+    /// `age`.
+    ///
+    /// If the member is disconnected from the majority, these reads fail once `age` has passed,
+    /// while [`serializable`](Self::serializable) reads still work.
+    ///
+    /// The age is measured with the clock of this member. It counts from the time just before the
+    /// request to the leader that confirmed the state. A slow network therefore never makes a state
+    /// appear more recent than it is. On Linux, the clock does not advance while the machine is
+    /// suspended.
+    pub fn max_staleness(mut self, age: Duration) -> Self {
+        self.call.method_mut().freshness.max_staleness = Some(age);
         self
     }
 }
@@ -114,24 +171,17 @@ impl ReadQuery for GetQuery {
     }
 }
 
-impl OpMethod for Read<GetQuery> {
-    fn to_command(&self, scope: &Scope) -> Result<OpCommand> {
-        let range = KeyRange::key(scope.full_key(self.query.key.clone())?);
-        Ok(OpCommand::Range(Query { at: self.query.at, ..Query::new(range) }))
-    }
-
-    fn convert_response(store: &Store, response: OpCommandResponse) -> Result<GetResponse> {
-        let RangeResponse { header, mut kvs, .. } =
-            Read::<Query>::convert_response(store, response)?;
-        Ok(GetResponse { header, kv: kvs.pop() })
+impl From<Get> for Op {
+    fn from(get: Get) -> Self {
+        Self::of_request(&get.call, |read| Ok(OpKind::Get(read.query.clone())))
     }
 }
 
-/// Reads the keys of a range. Created by [`Store::range`] and [`Op::range`](crate::Op::range).
+/// Reads the keys of a range. Created by [`Store::range`].
 ///
 /// The response is a consistent snapshot, however many keys it contains. The keys are in ascending
 /// order by default. The whole response is held in memory. If the range may be large, set a
-/// [`limit`](Operation::limit), or read it in chunks with [`Store::chunks`].
+/// [`limit`](Self::limit), or read it in chunks with [`Store::chunks`].
 ///
 /// The read runs on the caller's thread. Its future lets other tasks run after every few thousand
 /// keys, and dropping it ends the read.
@@ -176,11 +226,18 @@ impl OpMethod for Read<GetQuery> {
 /// # Ok(())
 /// # }
 /// ```
-pub type RangeRead<T = Store> = Operation<RangeResponse, Read<Query>, T>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct RangeRead {
+    pub(in crate::api) call: MethodCall<Read<Query>>,
+}
 
-impl<T: Target> RangeRead<T> {
+impl_call!(RangeRead -> RangeResponse);
+impl_freshness_options!(RangeRead);
+
+impl RangeRead {
     fn query(&mut self) -> &mut Query {
-        &mut self.method_mut().query
+        &mut self.call.method_mut().query
     }
 
     /// Reads the state at `revision`, like [`Get::at`].
@@ -252,7 +309,7 @@ impl<T: Target> RangeRead<T> {
     }
 }
 
-fn range_response(store: &Store, revision: Revision, page: RangePage) -> RangeResponse {
+pub(super) fn range_response(store: &Store, revision: Revision, page: RangePage) -> RangeResponse {
     let (header, kvs) = (Header::new(store, revision), store.scope().strip_kvs(page.kvs));
     RangeResponse { header, kvs, more: page.more, count: page.count }
 }
@@ -298,19 +355,9 @@ impl ReadQuery for Query {
     }
 }
 
-impl OpMethod for Read<Query> {
-    fn to_command(&self, scope: &Scope) -> Result<OpCommand> {
-        let range = scope.full_range(self.query.range.clone())?;
-        Ok(OpCommand::Range(Query { range, ..self.query.clone() }))
-    }
-
-    fn convert_response(store: &Store, response: OpCommandResponse) -> Result<RangeResponse> {
-        match response {
-            OpCommandResponse::Range { revision, page } => {
-                Ok(range_response(store, revision, page))
-            }
-            other => Err(mismatch_error(&other)),
-        }
+impl From<RangeRead> for Op {
+    fn from(range: RangeRead) -> Self {
+        Self::of_request(&range.call, |read| Ok(OpKind::Range(read.query.clone())))
     }
 }
 

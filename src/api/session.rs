@@ -13,10 +13,11 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use crate::api::Store;
-use crate::api::call::{Call, CallContext, Method, Notice, Steps, SubmitContext, Submitted};
+use crate::api::call::{
+    Call, CallContext, Method, MethodCall, Notice, Steps, SubmitContext, Submitted, impl_call,
+};
 use crate::api::kv::{encode_command, write_error};
 use crate::api::lease::{effective_ttl, renew_command};
-use crate::api::operation::Operation;
 use crate::backend::{Request, Submission, SubmitMode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
@@ -56,10 +57,16 @@ use crate::waker_set::WakerSlot;
 /// # Ok(())
 /// # }
 /// ```
-pub type OpenSession = Operation<Session, OpenMethod>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct OpenSession {
+    pub(in crate::api) call: MethodCall<OpenMethod>,
+}
+
+impl_call!(OpenSession -> Session);
 
 #[derive(Debug)]
-pub struct OpenMethod {
+pub(crate) struct OpenMethod {
     ttl: Duration,
     adopted: Option<LeaseId>,
     /// The deadline of the call, after it has started.
@@ -88,7 +95,7 @@ impl OpenSession {
     /// [`Election::resume`](crate::election::Election::resume). For all other types with a wait
     /// queue, delete the old key first, or revoke the lease instead of adopting it.
     pub fn lease(mut self, id: LeaseId) -> Self {
-        self.method_mut().adopted = Some(id);
+        self.call.method_mut().adopted = Some(id);
         self
     }
 }

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::Access;
+use crate::api::call::MethodCall;
+use crate::api::read_query::Read;
 use crate::api::{
     Attributes, CacheBuilder, CacheQuery, Call, ChunkedRead, ChunksQuery, Compact, CompactMethod,
     Delete, DeleteMethod, Get, GetQuery, Grant, GrantMethod, HashMethod, HashRead, Header,
-    KeepAliveResponse, LeasesResponse, OpenMethod, OpenSession, Operation, Put, PutMethod,
-    RangeRead, RevokeResponse, Scope, TimeToLive, TimeToLiveMethod, Transact, Transaction, Txn,
-    Watch, WatchSet, keep_alive, leases, revoke,
+    KeepAliveResponse, LeasesResponse, OpenMethod, OpenSession, Put, PutMethod, RangeRead,
+    RevokeResponse, Scope, TimeToLive, TimeToLiveMethod, Transact, Transaction, Txn, Watch,
+    WatchSet, keep_alive, leases, revoke,
 };
 use crate::backend::{Backend, ConnectionState, Request};
 use crate::error::{Error, Result};
@@ -144,27 +146,27 @@ impl Store {
 
     /// Writes `value` under `key`: see [`Put`].
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Put {
-        Operation::request(self, PutMethod::new(key.into_bytes(), value.into_bytes()))
+        Put { call: MethodCall::new(self, PutMethod::new(key.into_bytes(), value.into_bytes())) }
     }
 
     /// Reads `key`: see [`Get`].
     pub fn get(&self, key: impl IntoBytes) -> Get {
-        Operation::read(self, GetQuery::new(key.into_bytes()))
+        Get { call: MethodCall::new(self, Read::new(GetQuery::new(key.into_bytes()))) }
     }
 
     /// Reads the keys of `range`: see [`RangeRead`].
     pub fn range(&self, range: impl Into<KeyRange>) -> RangeRead {
-        Operation::read(self, Query::new(range.into()))
+        RangeRead { call: MethodCall::new(self, Read::new(Query::new(range.into()))) }
     }
 
     /// Reads the keys of `range` in chunks, all at one revision: see [`ChunkedRead`].
     pub fn chunks(&self, range: impl Into<KeyRange>) -> ChunkedRead {
-        Operation::read(self, ChunksQuery::new(range.into()))
+        ChunkedRead { call: MethodCall::new(self, Read::new(ChunksQuery::new(range.into()))) }
     }
 
     /// Deletes a key, or all keys of a range: see [`Delete`].
     pub fn delete(&self, range: impl Into<KeyRange>) -> Delete {
-        Operation::request(self, DeleteMethod::new(range.into()))
+        Delete { call: MethodCall::new(self, DeleteMethod::new(range.into())) }
     }
 
     /// Runs one of two lists of operations atomically, depending on conditions: see [`Txn`].
@@ -188,7 +190,7 @@ impl Store {
     ///
     /// When the lease expires, the keys that are attached to it are deleted.
     pub fn grant(&self, ttl: Duration) -> Grant {
-        Operation::request(self, GrantMethod::new(ttl))
+        Grant { call: MethodCall::new(self, GrantMethod::new(ttl)) }
     }
 
     /// Ends a lease and deletes the keys that are attached to it.
@@ -222,7 +224,7 @@ impl Store {
 
     /// Returns the remaining time of a lease, and optionally its keys: see [`TimeToLive`].
     pub fn time_to_live(&self, lease: LeaseId) -> TimeToLive {
-        Operation::request(self, TimeToLiveMethod::new(lease))
+        TimeToLive { call: MethodCall::new(self, TimeToLiveMethod::new(lease)) }
     }
 
     /// Returns the ids of the leases that this member knows, the first to expire first.
@@ -240,12 +242,12 @@ impl Store {
 
     /// Opens a session, which is a lease that the node renews: see [`Session`](crate::Session).
     pub fn session(&self, ttl: Duration) -> OpenSession {
-        Operation::request(self, OpenMethod::new(ttl))
+        OpenSession { call: MethodCall::new(self, OpenMethod::new(ttl)) }
     }
 
     /// Discards the versions that no read at `revision` or later needs: see [`Compact`].
     pub fn compact(&self, revision: Revision) -> Compact {
-        Operation::request(self, CompactMethod::new(revision))
+        Compact { call: MethodCall::new(self, CompactMethod::new(revision)) }
     }
 
     /// Watches a key or a range for changes: see [`Watch`].
@@ -263,12 +265,12 @@ impl Store {
 
     /// Creates a copy of a range that stays up to date: see [`Cache`](crate::watch::Cache).
     pub fn cache(&self, range: impl Into<KeyRange>) -> CacheBuilder {
-        Operation::read(self, CacheQuery::new(self, range.into()))
+        CacheBuilder { call: MethodCall::new(self, Read::new(CacheQuery::new(self, range.into()))) }
     }
 
     /// Hashes the data of this member, to compare it with other members: see [`HashRead`].
     pub fn hash(&self) -> HashRead {
-        Operation::request(self, HashMethod::default())
+        HashRead { call: MethodCall::new(self, HashMethod::default()) }
     }
 
     /// Returns a handle to the replicated data that is not part of the keys: see [`Attributes`].

@@ -5,7 +5,6 @@
 //! requests.
 
 mod cache;
-#[expect(private_bounds, reason = "no user implements these traits")]
 mod read;
 #[cfg(test)]
 mod tests;

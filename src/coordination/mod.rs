@@ -30,7 +30,7 @@ pub use barrier::{Barrier, BarrierGuard, DoubleBarrier};
 pub use election::{Election, Leader, Leadership, Observed, Observer};
 pub use guard::LockGuard;
 pub use lock::Lock;
-pub use queue::{Ack, AckResponse, ClaimedItem, PriorityQueue, Queue};
+pub use queue::{Ack, ClaimedItem, PriorityQueue, Queue};
 #[cfg(feature = "serde")]
 pub use queue::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
 pub use role::{RoleHandle, RoleLoop, RoleStatus, WorkError};

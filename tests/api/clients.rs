@@ -49,7 +49,8 @@ fn a_write_is_applied_once_and_has_its_response_after_a_failover() {
     assert_eq!(put.header.revision, first.revision.next());
 
     let txn = client.txn().then((Op::get("k"), Op::delete("k").prev_values()));
-    let (got, deleted) = lose_response(&cluster, &connector, txn).unwrap().branch.then().unwrap();
+    let done = lose_response(&cluster, &connector, txn).unwrap();
+    let (got, deleted) = (done.get(0).unwrap().clone(), done.delete(1).unwrap());
     assert_eq!((got.kv.unwrap().version(), deleted.prev_kvs[0].value()), (2, &b"two"[..]));
 
     let queue = client.queue("q");

@@ -94,7 +94,7 @@ async fn a_call_that_cannot_be_fenced_is_refused(via: Via) -> Result<()> {
         guards.push(guard);
     }
     fenced.put("k", "1").await?;
-    assert!(fenced.txn().then(Op::get("k")).await?.branch.then().unwrap().kv.is_some());
+    assert!(fenced.txn().then(Op::get("k")).await?.get(0)?.kv.is_some());
     let errors = [
         fenced.lock("l").acquire(&session).await.unwrap_err(),
         fenced.txn().then(Op::get("k")).serializable().await.unwrap_err(),

@@ -5,7 +5,6 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_executor::block_on;
-use quorate::kv::RangeRead;
 use quorate::{Access, Compare, KeyRange, LeaseId, LocalCluster, Op, SortBy, Store};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open, open_with};
@@ -108,7 +107,8 @@ fn large_reads_of_a_write_see_the_state_at_their_place() {
     let (cluster, _) = filled(3);
     let store = cluster.store_at(1);
     let ops = (Op::delete("jobs/000000"), Op::range(jobs()), Op::delete(jobs()), Op::range(jobs()));
-    let (_, before, _, after) = in_steps(compare_all(&store, 3).then(ops)).branch.then().unwrap();
+    let done = in_steps(compare_all(&store, 3).then(ops));
+    let (before, after) = (done.range(1).unwrap(), done.range(3).unwrap());
     assert_eq!((before.kvs.len(), before.kvs[0].key()), (KEYS - 1, &b"jobs/000001"[..]));
     assert_eq!(after.count, 0);
     cluster.assert_equal_hashes();
@@ -124,7 +124,7 @@ fn a_transaction_compares_and_returns_at_most_ten_million_keys() {
     assert!(error.is_too_large() && error.to_string().contains("10000000"), "{error}");
     assert!(store.get("k").wait().unwrap().kv.is_none());
     assert!(compare_all(&store, 101).wait().unwrap_err().is_too_large());
-    let reads: Vec<RangeRead<()>> = (0..101).map(|_| Op::range(jobs())).collect();
+    let reads: Vec<Op> = (0..101).map(|_| Op::range(jobs())).collect();
     assert!(store.txn().then(reads.clone()).wait().unwrap_err().is_too_large());
     let error = store.txn().then((Op::put("k", ""), reads)).wait().unwrap_err();
     assert!(error.to_string().contains("was applied at revision"), "{error}");

@@ -52,6 +52,7 @@ mod lost_data;
 mod members;
 mod message_sizes;
 mod operations;
+mod ordinary_code;
 mod readiness;
 mod recipes;
 mod refused_changes;

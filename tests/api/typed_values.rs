@@ -83,7 +83,7 @@ async fn typed_requests_have_options_and_are_operations_of_transactions(
         .when(Compare::value("sizes/a").equals(sizes.encode(&small)?))
         .then((sizes.put("a", &large), sizes.put("b", &small), sizes.get("a")))
         .await?;
-    let got = done.branch.then().unwrap().2?.unwrap();
+    let got = sizes.decode(done.get(2)?.kv.clone().unwrap())?;
     assert_eq!((got.kv.key_str()?, &got.value), ("a", &large));
 
     assert_eq!(sizes.get("a").at(first).serializable().await?.unwrap().value, small);

@@ -18,7 +18,7 @@ use quorate::internals::{
     PutCommand, Query, RangePage, RangeScan, TxnCommand, TxnCommandResponse,
 };
 use quorate::kv::{CompactResponse, DeleteResponse, GetResponse, PutResponse, RangeResponse};
-use quorate::txn::{Branch, OpResponse, TxnResponse};
+use quorate::txn::{OpResponse, TxnResponse};
 use quorate::{Error, Index, KeyValue, LeaseId, NodeId, Result, Revision, WriteOutcome};
 
 /// The maximum length of a call in the text of a failure.
@@ -362,20 +362,19 @@ impl CallResponse {
         Self::Range { revision, kvs: to_kvs(&page.kvs), more: page.more, count: page.count }
     }
 
-    fn of_branch(revision: Revision, branch: &Branch<Vec<OpResponse>, Vec<OpResponse>>) -> Self {
-        let (Branch::Then(responses) | Branch::Else(responses)) = branch;
-        let responses = responses.iter().map(|response| match response {
+    fn of_txn_response(revision: Revision, txn: &TxnResponse) -> Self {
+        let responses = txn.responses.iter().map(|response| match response {
             OpResponse::Put(put) => put.into(),
             OpResponse::Get(get) => get.into(),
             OpResponse::Range(range) => range.into(),
             OpResponse::Delete(delete) => delete.into(),
-            OpResponse::Txn(nested) => Self::of_branch(Revision::default(), nested),
+            OpResponse::Txn(nested) => Self::of_txn_response(Revision::default(), nested),
             // Map an unknown variant to `Compacted`. No operation in a transaction has that
             // response, so the checkers reject it.
             _ => Self::Compacted { revision: Revision::default() },
         });
         let responses = responses.collect();
-        Self::Txn { revision, succeeded: branch.succeeded(), responses }
+        Self::Txn { revision, succeeded: txn.succeeded(), responses }
     }
 }
 
@@ -453,8 +452,6 @@ impl_from_responses! {
         more: response.more,
         count: response.count,
     };
-    TxnResponse<Vec<OpResponse>, Vec<OpResponse>> => |response| {
-        Self::of_branch(response.header.revision, &response.branch)
-    };
+    TxnResponse => |response| Self::of_txn_response(response.header.revision, response);
     CompactResponse => |response| Self::Compacted { revision: response.header.revision };
 }

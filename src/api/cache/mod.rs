@@ -31,8 +31,8 @@ use std::task::Waker;
 
 use self::callbacks::CacheCallback;
 use self::state::{CacheState, key_bounds};
-use super::call::Call;
-use super::operation::{Operation, Read, ReadQuery};
+use super::call::{Call, MethodCall, impl_call};
+use super::read_query::{Read, ReadQuery, impl_freshness_options};
 use super::watch::{ListQuery, Listing, Watch};
 use crate::api::Store;
 use crate::api::call::Steps;
@@ -49,16 +49,23 @@ pub use self::callbacks::CacheChange;
 /// A request that creates a [`Cache`], created by [`Store::cache`].
 ///
 /// The request reads the range once. By default this read is linearizable.
-/// [`serializable`](Operation::serializable), [`at_least`](Operation::at_least) and
-/// [`max_staleness`](Operation::max_staleness) allow older data. The cache itself sends no request.
+/// [`serializable`](Self::serializable), [`at_least`](Self::at_least) and
+/// [`max_staleness`](Self::max_staleness) allow older data. The cache itself sends no request.
 ///
 /// # Errors
 ///
 /// The errors of [`ListAndWatch`](crate::watch::ListAndWatch).
-pub type CacheBuilder = Operation<Cache, Read<CacheQuery>>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct CacheBuilder {
+    pub(in crate::api) call: MethodCall<Read<CacheQuery>>,
+}
+
+impl_call!(CacheBuilder -> Cache);
+impl_freshness_options!(CacheBuilder);
 
 #[derive(Debug)]
-pub struct CacheQuery {
+pub(crate) struct CacheQuery {
     /// The range that the caller specified, without the prefix of a scoped handle.
     range: KeyRange,
     list: ListQuery,

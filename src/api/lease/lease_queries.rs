@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::api::Store;
-use crate::api::call::{Call, Method, Steps, SubmitContext, Submitted, yield_now};
-use crate::api::operation::Operation;
+use crate::api::call::{
+    Call, Method, MethodCall, Steps, SubmitContext, Submitted, impl_call, yield_now,
+};
 use crate::api::response::{Header, LeasesResponse, TimeToLiveResponse};
 use crate::api::scope::Scope;
 use crate::backend::{Lookup, Request};
@@ -41,10 +42,16 @@ use crate::state_machine::lease::{LeaseFilter, LeasePage};
 /// # Ok(())
 /// # }
 /// ```
-pub type TimeToLive = Operation<TimeToLiveResponse, TimeToLiveMethod>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct TimeToLive {
+    pub(in crate::api) call: MethodCall<TimeToLiveMethod>,
+}
+
+impl_call!(TimeToLive -> TimeToLiveResponse);
 
 #[derive(Debug)]
-pub struct TimeToLiveMethod {
+pub(crate) struct TimeToLiveMethod {
     lease: LeaseId,
     keys: bool,
 }
@@ -61,7 +68,7 @@ impl TimeToLive {
     /// If the lease has tens of thousands of keys, the caller's thread searches all keys in the
     /// scope of the handle for them, like a [range read](crate::kv::RangeRead).
     pub fn keys(mut self) -> Self {
-        self.method_mut().keys = true;
+        self.call.method_mut().keys = true;
         self
     }
 }

@@ -19,11 +19,11 @@ mod tests;
 
 use std::time::Duration;
 
+pub use self::lease_queries::TimeToLive;
+pub(super) use self::lease_queries::TimeToLiveMethod;
 pub(crate) use self::lease_queries::leases;
-pub use self::lease_queries::{TimeToLive, TimeToLiveMethod};
-use super::call::{Call, Method, Steps, SubmitContext, Submitted};
+use super::call::{Call, Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use super::kv::write_error;
-use super::operation::Operation;
 use super::response::{GrantResponse, Header, KeepAliveResponse, RevokeResponse};
 use crate::api::{Scope, Store};
 use crate::backend::Request;
@@ -63,10 +63,16 @@ use crate::state_machine::{Command, CommandResponse, Rejection};
 /// # Ok(())
 /// # }
 /// ```
-pub type Grant = Operation<GrantResponse, GrantMethod>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct Grant {
+    pub(in crate::api) call: MethodCall<GrantMethod>,
+}
+
+impl_call!(Grant -> GrantResponse);
 
 #[derive(Debug)]
-pub struct GrantMethod {
+pub(crate) struct GrantMethod {
     lease: LeaseId,
     ttl: Duration,
 }
@@ -83,7 +89,7 @@ impl Grant {
     /// An id can be used again after its lease is gone. Ids belong to the whole store, so a lease
     /// of another scope may already use the id.
     pub fn id(mut self, id: LeaseId) -> Self {
-        self.method_mut().lease = id;
+        self.call.method_mut().lease = id;
         self
     }
 }

@@ -2,15 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::api::call::{Method, Steps, SubmitContext, Submitted};
+use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use crate::api::kv::write_error;
-use crate::api::operation::Operation;
-use crate::api::txn::{OpMethod, mismatch_error};
-use crate::api::{Header, Scope, Session, Store, map_missing_lease, session_lease};
+use crate::api::{Header, Op, Session, Store, map_missing_lease, session_lease};
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
 use crate::state_machine::queue::EnqueueCommand;
-use crate::state_machine::txn::{OpCommand, OpCommandResponse};
+use crate::state_machine::txn::OpCommand;
 use crate::state_machine::{Command, CommandResponse};
 
 /// A request that adds an item to a queue.
@@ -56,7 +54,13 @@ use crate::state_machine::{Command, CommandResponse};
 /// # Ok(())
 /// # }
 /// ```
-pub type Enqueue = Operation<EnqueueResponse, EnqueueMethod>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct Enqueue {
+    pub(in crate::api) call: MethodCall<EnqueueMethod>,
+}
+
+impl_call!(Enqueue -> EnqueueResponse);
 
 /// The response to an [`Enqueue`] request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,7 +73,7 @@ pub struct EnqueueResponse {
 }
 
 #[derive(Debug)]
-pub struct EnqueueMethod {
+pub(crate) struct EnqueueMethod {
     /// The directory of the queue, with the prefix of the store handle, or the error for its name.
     queue: Result<Bytes>,
     priority: u16,
@@ -99,7 +103,7 @@ impl Enqueue {
     ///
     /// The item is deleted when the lease ends, even if a consumer has claimed it.
     pub fn lease(mut self, lease: LeaseId) -> Self {
-        let method = self.method_mut();
+        let method = self.call.method_mut();
         (method.lease, method.has_session) = (Ok(lease), false);
         self
     }
@@ -108,8 +112,8 @@ impl Enqueue {
     ///
     /// The item is deleted when the session ends.
     pub fn session(mut self, session: &Session) -> Self {
-        let lease = session_lease(self.store(), session);
-        let method = self.method_mut();
+        let lease = session_lease(self.call.store(), session);
+        let method = self.call.method_mut();
         (method.lease, method.has_session) = (lease, true);
         self
     }
@@ -138,17 +142,9 @@ impl Method for EnqueueMethod {
     }
 }
 
-impl OpMethod for EnqueueMethod {
-    /// The directory of the queue has the prefix of the scope already.
-    fn to_command(&self, _: &Scope) -> Result<OpCommand> {
-        self.command().map(OpCommand::Enqueue)
-    }
-
-    fn convert_response(store: &Store, response: OpCommandResponse) -> Result<EnqueueResponse> {
-        let OpCommandResponse::Put { revision, .. } = response else {
-            return Err(mismatch_error(&response));
-        };
-        Ok(EnqueueResponse::new(store, revision))
+impl From<Enqueue> for Op {
+    fn from(enqueue: Enqueue) -> Self {
+        Self::of_command(&enqueue.call, |method| method.command().map(OpCommand::Enqueue))
     }
 }
 

@@ -22,7 +22,7 @@ use super::claim::{ItemClaim, PendingClaim};
 use super::dequeue::PendingDequeue;
 use super::enqueue::{Enqueue, EnqueueMethod};
 use super::take::{TakeRequest, TakenItem};
-use crate::api::operation::Operation;
+use crate::api::call::MethodCall;
 use crate::api::watch::Watcher;
 use crate::api::{SessionRef, Store};
 use crate::application_code::contain_panics;
@@ -109,7 +109,8 @@ impl SharedQueue {
     /// Creates a request that adds an item. It fails with the error in `value`, if there is one.
     pub(crate) fn enqueue(&self, priority: u16, value: Result<Bytes>) -> Enqueue {
         let directory = self.check_name().map(|()| self.full_directory.clone());
-        Operation::request(&self.store, EnqueueMethod::new(directory, priority, value))
+        let method = EnqueueMethod::new(directory, priority, value);
+        Enqueue { call: MethodCall::new(&self.store, method) }
     }
 
     /// Waits for the turn of a consumer that sends its own request, such as a client.

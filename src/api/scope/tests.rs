@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::api::Session;
 use crate::api::tests::fake::{FakeMode, MAX_REQUEST_BYTES, fake_node};
-use crate::api::{Branch, Cache, Compare, Store, Transaction, Watcher};
+use crate::api::{Cache, Compare, Store, Transaction, Watcher};
 use crate::coordination::{Leadership, LockGuard};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{Order, SortBy};
@@ -322,11 +322,11 @@ impl HandleTester {
                     .or_else(Op::delete(range.range()).prev_values())
                     .wait()?;
                 let at = done.header.revision.get() - self.base;
-                match done.branch {
-                    Branch::Then((put, range)) => {
-                        format!("{at} {:?} {:?}", put.prev_kv.as_ref().map(show), all(&range.kvs))
-                    }
-                    Branch::Else(gone) => format!("{at} {:?}", all(&gone.prev_kvs)),
+                if done.succeeded() {
+                    let (put, range) = (done.put(0)?, done.range(1)?);
+                    format!("{at} {:?} {:?}", put.prev_kv.as_ref().map(show), all(&range.kvs))
+                } else {
+                    format!("{at} {:?}", all(&done.delete(0)?.prev_kvs))
                 }
             }
             ScopeTestOp::Transact(range, key) => self.transact(range, key)?,

@@ -11,7 +11,7 @@ use super::Isolation;
 use crate::api::Enqueue;
 use crate::api::Store;
 use crate::api::call::BuiltRequest;
-use crate::api::txn::{TxnRequest, mismatch_error, request_command};
+use crate::api::txn::{Op, TxnRequest, mismatch_error};
 use crate::backend::Freshness;
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
@@ -198,9 +198,8 @@ impl Transaction {
     /// # Ok(())
     /// # }
     /// ```
-    #[expect(clippy::needless_pass_by_value, reason = "the request must not be awaited too")]
     pub fn enqueue(&mut self, request: Enqueue) -> Result<()> {
-        self.enqueues.push(request_command(&request, &self.store)?);
+        self.enqueues.push(Op::from(request).to_command(&self.store)?);
         Ok(())
     }
 

@@ -4,12 +4,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, mem};
 
-use super::{TxnOp, TxnOps, TxnResponse};
+use super::{TxnOp, TxnResponse};
 use crate::api::Store;
 use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, yield_now};
 use crate::api::kv::write_error;
-use crate::api::operation::Read;
-use crate::api::response::Header;
+use crate::api::read_query::Read;
 use crate::backend::Freshness;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
@@ -19,11 +18,11 @@ use crate::state_machine::{Command, CommandResponse};
 use crate::time::Instant;
 
 /// A transaction with its options, and its request once it is submitted.
-pub(crate) struct TxnCall<T, E> {
+pub(crate) struct TxnCall {
     pub(super) store: Store,
-    pub(super) op: TxnOp<T, E>,
+    pub(super) op: TxnOp,
     pub(super) freshness: Freshness,
-    pub(crate) timeout: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
     /// `None` before the first call of `wait` or `poll`.
     pub(super) request: Option<TxnRequest>,
 }
@@ -93,20 +92,17 @@ impl TxnRequest {
     }
 }
 
-impl<T: TxnOps, E: TxnOps> TxnCall<T, E> {
+impl TxnCall {
     pub(crate) fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = Some(timeout);
     }
 
-    pub(crate) fn wait(&mut self) -> Result<TxnResponse<T::Response, E::Response>> {
+    pub(crate) fn wait(&mut self) -> Result<TxnResponse> {
         let response = self.request_mut().wait()?;
         self.convert_response(response)
     }
 
-    pub(crate) fn poll(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<Result<TxnResponse<T::Response, E::Response>>> {
+    pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<TxnResponse>> {
         let result = self.request_mut().poll(context);
         result.map(|result| self.convert_response(result?))
     }
@@ -122,10 +118,7 @@ impl<T: TxnOps, E: TxnOps> TxnCall<T, E> {
     /// Converts the response to [`to_command`](Self::to_command). Runs its reads without yielding.
     ///
     /// The keys in the result have no values, so that this never waits for the disk.
-    pub(in crate::api) fn convert_applied(
-        &self,
-        response: CommandResponse,
-    ) -> Result<TxnResponse<T::Response, E::Response>> {
+    pub(in crate::api) fn convert_applied(&self, response: CommandResponse) -> Result<TxnResponse> {
         let (mut response, mut reads) = (txn_response(response)?, RangeReads::default());
         let revision = response.revision;
         let failed = |cause| read_failed(revision, cause);
@@ -142,13 +135,8 @@ impl<T: TxnOps, E: TxnOps> TxnCall<T, E> {
         self.request.as_mut().expect("the request was just created")
     }
 
-    fn convert_response(
-        &self,
-        response: TxnCommandResponse,
-    ) -> Result<TxnResponse<T::Response, E::Response>> {
-        let header = Header::new(&self.store, response.revision);
-        let branch = self.op.convert_response(response, &self.store)?;
-        Ok(TxnResponse { header, branch })
+    fn convert_response(&self, response: TxnCommandResponse) -> Result<TxnResponse> {
+        TxnResponse::new(&self.op, &self.store, response)
     }
 }
 
@@ -211,7 +199,7 @@ fn read_failed(revision: Revision, cause: Error) -> Error {
     Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
 }
 
-impl<T: fmt::Debug, E: fmt::Debug> fmt::Debug for TxnCall<T, E> {
+impl fmt::Debug for TxnCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TxnCall")
             .field("op", &self.op)

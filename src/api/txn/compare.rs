@@ -112,6 +112,16 @@ impl Compare {
     }
 }
 
+/// A condition is a list of one condition, so that [`Txn::when`](crate::txn::Txn::when) takes both.
+impl IntoIterator for Compare {
+    type Item = Self;
+    type IntoIter = std::iter::Once<Self>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        std::iter::once(self)
+    }
+}
+
 impl<T> Operand<T> {
     /// Checks that the stored value is equal to the operand.
     pub fn equals(self, operand: impl IntoOperand<T>) -> Compare {

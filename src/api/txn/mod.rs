@@ -1,8 +1,5 @@
 //! Transactions: conditions and two lists of operations, of which one is executed.
 //!
-//! The types of the operations determine the type of the response (`ops.rs`), so a caller does not
-//! have to match on an enum of responses.
-//!
 //! If both branches contain only reads, the transaction is a read: it waits until the state of this
 //! member is recent enough, and then reads on the caller's thread. Every other transaction is a
 //! write, even if the branch that is taken changes nothing. So is every transaction of a fenced
@@ -11,6 +8,7 @@
 mod call;
 mod compare;
 mod ops;
+mod response;
 #[cfg(test)]
 mod tests;
 
@@ -19,17 +17,16 @@ use std::time::Duration;
 pub(crate) use self::call::complete_reads;
 pub(super) use self::call::{TxnCall, TxnRequest};
 pub use self::compare::{Compare, Operand};
-pub(super) use self::ops::request_command;
-pub(super) use self::ops::{BranchCommands, BranchOps, BranchResponses, impl_and_as_pair};
-pub use self::ops::{Op, OpResponse, TxnOps};
-pub(crate) use self::ops::{OpMethod, mismatch_error};
+pub(super) use self::ops::OpKind;
+pub use self::ops::{IntoOps, Op};
+pub(crate) use self::response::mismatch_error;
+pub use self::response::{OpResponse, TxnResponse};
 use super::call::impl_call;
-use super::response::Header;
 use crate::api::Store;
 use crate::backend::Freshness;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::ids::Revision;
-use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
+use crate::state_machine::txn::TxnCommand;
 
 /// A request that checks conditions and executes one of two lists of operations atomically.
 ///
@@ -73,7 +70,6 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// use quorate::{Compare, Op};
-/// use quorate::txn::Branch;
 ///
 /// let done = store
 ///     .txn()
@@ -81,17 +77,18 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 ///     .then(Op::put("lock", "me"))
 ///     .or_else(Op::get("lock"))
 ///     .await?;
-/// match done.branch {
-///     Branch::Then(put) => println!("locked at revision {}", put.header.revision),
-///     Branch::Else(got) => println!("already locked: {:?}", got.kv),
+/// if done.succeeded() {
+///     println!("locked at revision {}", done.header.revision);
+/// } else {
+///     println!("already locked: {:?}", done.get(0)?.kv);
 /// }
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
-pub struct Txn<T: TxnOps = (), E: TxnOps = ()> {
-    pub(crate) call: TxnCall<T, E>,
+pub struct Txn {
+    pub(crate) call: TxnCall,
 }
 
 /// A transaction inside another transaction, created by [`Op::txn`].
@@ -99,156 +96,37 @@ pub struct Txn<T: TxnOps = (), E: TxnOps = ()> {
 /// Its methods are those of [`Txn`].
 #[derive(Clone, Debug, Default)]
 #[must_use = "an operation does nothing unless it is part of a transaction"]
-pub struct TxnOp<T = (), E = ()> {
+pub struct TxnOp {
     compares: Vec<Compare>,
-    then: T,
-    or_else: E,
+    then: Vec<Op>,
+    or_else: Vec<Op>,
 }
 
-/// The branch that a transaction has taken, with the responses of its operations.
-///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use quorate::{Compare, Op};
-///
-/// let read = store.txn().when(Compare::exists("a")).then(Op::get("a")).or_else(Op::get("b"));
-/// // Both branches have the same response type, so `into_inner` returns either response.
-/// let kv = read.await?.branch.into_inner().kv;
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Branch<T, E> {
-    /// All conditions were true.
-    Then(T),
-    /// At least one condition was false.
-    Else(E),
-}
-
-/// The response to a [`Txn`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TxnResponse<T, E> {
-    /// The member that has responded. The revision is that of the changes, or the current one if
-    /// the transaction has changed nothing.
-    pub header: Header,
-    /// The branch that was taken, with the responses of its operations.
-    pub branch: Branch<T, E>,
-}
-
-impl<T, E> TxnResponse<T, E> {
-    /// Returns whether all conditions were true.
-    pub fn succeeded(&self) -> bool {
-        self.branch.succeeded()
-    }
-}
-
-impl<T, E> Branch<T, E> {
-    /// Returns whether this is `Then`: all conditions were true.
-    pub fn succeeded(&self) -> bool {
-        matches!(self, Self::Then(_))
-    }
-
-    /// Returns the responses of the `Then` branch, if it was taken.
-    pub fn then(self) -> Option<T> {
-        self.into_result().ok()
-    }
-
-    /// Returns the responses of the `Else` branch, if it was taken.
-    pub fn or_else(self) -> Option<E> {
-        self.into_result().err()
-    }
-
-    /// Converts `Then` to `Ok` and `Else` to `Err`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the responses of the `Else` branch if it was taken.
-    pub fn into_result(self) -> std::result::Result<T, E> {
-        match self {
-            Self::Then(then) => Ok(then),
-            Self::Else(or_else) => Err(or_else),
-        }
-    }
-}
-
-impl<T> Branch<T, ()> {
-    /// Returns the responses of a transaction without conditions, which always takes `Then`.
-    pub(crate) fn unconditional(self) -> Result<T> {
-        self.then().ok_or_else(|| {
-            let text = "a transaction without conditions did not execute its operations";
-            Error::corrupt(text).with_unknown_outcome()
-        })
-    }
-}
-
-impl<T> Branch<T, T> {
-    /// Returns the responses of the branch that was taken, if both branches have the same type.
-    pub fn into_inner(self) -> T {
-        match self {
-            Self::Then(taken) | Self::Else(taken) => taken,
-        }
-    }
-}
-
-impl<T: TxnOps, E: TxnOps> TxnOp<T, E> {
-    /// Adds a condition: see [`Txn::when`].
-    pub fn when(mut self, condition: Compare) -> Self {
-        self.compares.push(condition);
+impl TxnOp {
+    /// Adds conditions: see [`Txn::when`].
+    pub fn when(mut self, conditions: impl IntoIterator<Item = Compare>) -> Self {
+        self.compares.extend(conditions);
         self
     }
 
     /// Adds operations to execute if all conditions hold: see [`Txn::then`].
-    pub fn then<P: TxnOps>(self, ops: P) -> TxnOp<T::And<P>, E> {
-        let Self { compares, then, or_else } = self;
-        TxnOp { compares, then: then.and(ops), or_else }
+    pub fn then(mut self, ops: impl IntoOps) -> Self {
+        ops.append_to(&mut self.then);
+        self
     }
 
     /// Adds operations to execute if a condition does not hold: see [`Txn::or_else`].
-    pub fn or_else<P: TxnOps>(self, ops: P) -> TxnOp<T, E::And<P>> {
-        let Self { compares, then, or_else } = self;
-        TxnOp { compares, then, or_else: or_else.and(ops) }
+    pub fn or_else(mut self, ops: impl IntoOps) -> Self {
+        ops.append_to(&mut self.or_else);
+        self
     }
 
     fn to_command(&self, store: &Store) -> Result<TxnCommand> {
-        let mut success = BranchCommands { store, ops: Vec::new() };
-        let mut failure = BranchCommands { store, ops: Vec::new() };
-        self.then.add_commands(&mut success)?;
-        self.or_else.add_commands(&mut failure)?;
+        let commands =
+            |ops: &[Op]| ops.iter().map(|op| op.to_command(store)).collect::<Result<_>>();
+        let (success, failure) = (commands(&self.then)?, commands(&self.or_else)?);
         let compares = self.compares.iter().map(|compare| compare.to_command(store.scope()));
-        let compares = compares.collect::<Result<_>>()?;
-        Ok(TxnCommand { compares, success: success.ops, failure: failure.ops })
-    }
-
-    fn convert_response(
-        &self,
-        response: TxnCommandResponse,
-        store: &Store,
-    ) -> Result<Branch<T::Response, E::Response>> {
-        let mut responses = BranchResponses { remaining: response.responses.into_iter(), store };
-        if response.succeeded {
-            self.then.take_response(&mut responses).map(Branch::Then)
-        } else {
-            self.or_else.take_response(&mut responses).map(Branch::Else)
-        }
-    }
-}
-
-impl<T: TxnOps, E: TxnOps> BranchOps for TxnOp<T, E> {
-    type Response = Branch<T::Response, E::Response>;
-
-    impl_and_as_pair!();
-
-    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-        commands.ops.push(OpCommand::Txn(self.to_command(commands.store)?));
-        Ok(())
-    }
-
-    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<Self::Response> {
-        match responses.next()? {
-            OpCommandResponse::Txn(response) => self.convert_response(response, responses.store),
-            other => Err(mismatch_error(&other)),
-        }
+        Ok(TxnCommand { compares: compares.collect::<Result<_>>()?, success, failure })
     }
 }
 
@@ -258,42 +136,34 @@ impl Txn {
         let (timeout, request) = (None, None);
         Self { call: TxnCall { store: store.clone(), op, freshness, timeout, request } }
     }
-}
 
-impl<T: TxnOps, E: TxnOps> Txn<T, E> {
-    /// Adds a condition. The transaction takes the `then` branch only if all conditions hold.
-    pub fn when(mut self, condition: Compare) -> Self {
-        self.call.op.compares.push(condition);
+    /// Adds one condition, or a list of conditions such as an array, a `Vec` or an `Option`.
+    ///
+    /// The transaction takes the `then` branch only if all conditions hold.
+    pub fn when(mut self, conditions: impl IntoIterator<Item = Compare>) -> Self {
+        self.call.op.compares.extend(conditions);
         self
     }
 
     /// Adds operations to execute if all conditions hold.
     ///
-    /// `ops` is an operation or a collection of operations: see [`TxnOps`]. Repeated calls add
+    /// `ops` is an operation or a collection of operations: see [`IntoOps`]. Repeated calls add
     /// operations: `.then(a).then(b)` is the same as `.then((a, b))`.
-    pub fn then<P: TxnOps>(self, ops: P) -> Txn<T::And<P>, E> {
-        self.map_op(|op| op.then(ops))
+    pub fn then(mut self, ops: impl IntoOps) -> Self {
+        ops.append_to(&mut self.call.op.then);
+        self
     }
 
     /// Adds operations to execute if a condition does not hold, like [`then`](Self::then).
-    pub fn or_else<P: TxnOps>(self, ops: P) -> Txn<T, E::And<P>> {
-        self.map_op(|op| op.or_else(ops))
-    }
-
-    /// Changes the operations. Keeps the options.
-    fn map_op<T2: TxnOps, E2: TxnOps>(
-        self,
-        change: impl FnOnce(TxnOp<T, E>) -> TxnOp<T2, E2>,
-    ) -> Txn<T2, E2> {
-        let TxnCall { store, op, freshness, timeout, request: _ } = self.call;
-        let (op, request) = (change(op), None);
-        Txn { call: TxnCall { store, op, freshness, timeout, request } }
+    pub fn or_else(mut self, ops: impl IntoOps) -> Self {
+        ops.append_to(&mut self.call.op.or_else);
+        self
     }
 
     /// Reads the state of this member as it is, without a request to the leader.
     ///
     /// Like the following two options, this is only for a transaction without writes. They have the
-    /// same meaning as for [other reads](crate::kv::Operation::serializable).
+    /// same meaning as for [other reads](crate::kv::Get::serializable).
     pub fn serializable(mut self) -> Self {
         self.call.freshness.serializable = true;
         self
@@ -312,5 +182,4 @@ impl<T: TxnOps, E: TxnOps> Txn<T, E> {
     }
 }
 
-impl_call!(
-    Txn<T: TxnOps, E: TxnOps> -> TxnResponse<T::Response, E::Response>);
+impl_call!(Txn -> TxnResponse);

@@ -1,401 +1,306 @@
-//! The operations of a transaction, and the conversion of their results to matching responses.
+//! The operations of a transaction.
 
-use std::{fmt, vec};
+use std::sync::Arc;
 
-use super::{Branch, TxnOp};
+use super::TxnOp;
 use crate::api::Store;
-use crate::api::call::Method;
-use crate::api::kv::{Delete, DeleteMethod, Put, PutMethod};
-use crate::api::operation::{Operation, Read};
-use crate::api::read::{Get, GetQuery, RangeRead};
-use crate::api::response::{DeleteResponse, GetResponse, PutResponse, RangeResponse};
-use crate::api::scope::Scope;
+use crate::api::call::{Method, MethodCall};
+use crate::api::read::GetQuery;
 use crate::error::{Error, Result};
-use crate::mvcc::{IntoBytes, KeyRange, Query};
-use crate::state_machine::txn::{OpCommand, OpCommandResponse};
+use crate::ids::{LeaseId, Revision};
+use crate::mvcc::{IntoBytes, KeyRange, Order, Query, SortBy};
+use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand};
 
-/// An operation of a [`Txn`](crate::txn::Txn), and the functions that create operations.
+/// An operation of a [`Txn`](crate::txn::Txn).
 ///
-/// Each function returns a different type, which determines the type of the response. The options
-/// are those of the request with the same name. If the operations are known only at run time,
-/// convert them to `Op` and use a `Vec<Op>`.
+/// The functions of this type create operations in the scope of their transaction. Their options
+/// are those of the request with the same name. If an operation gets an option of another kind,
+/// such as a get with a lease, its transaction fails with [`is_invalid`](Error::is_invalid).
+///
+/// A request that was not polled yet converts to an operation too: a put, get, range or delete of a
+/// store handle, which may be typed, or an [`Enqueue`](crate::queue::Enqueue). It keeps the scope
+/// of its own handle, which must belong to the same node as the transaction. The timeout and the
+/// freshness are those of the transaction.
 ///
 /// ```no_run
-/// # async fn example(store: quorate::Store, keys: Vec<String>) -> quorate::Result<()> {
+/// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
 /// use quorate::Op;
-/// use quorate::txn::OpResponse;
 ///
-/// let ops: Vec<Op> = keys.into_iter().map(|key| Op::delete(key).into()).collect();
-/// for response in store.txn().then(ops).await?.branch.into_result().unwrap_or_default() {
-///     if let OpResponse::Delete(deletion) = response {
-///         println!("{} keys deleted", deletion.deleted);
-///     }
-/// }
+/// let mut ops = vec![Op::put("owner", "me").lease(lease), Op::delete("draft")];
+/// ops.push(store.scoped("colors/").put("door", "green").into());
+/// ops.push(store.queue("jobs").enqueue("paint the door").into());
+/// store.txn().then(ops).await?;
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone, Debug)]
 #[must_use = "an operation does nothing unless it is part of a transaction"]
-#[non_exhaustive]
-pub enum Op {
-    /// Writes a key.
-    Put(Put<()>),
-    /// Reads a key.
-    Get(Get<()>),
-    /// Reads a range.
-    Range(RangeRead<()>),
-    /// Deletes a key or a range.
-    Delete(Delete<()>),
-    /// Executes a nested transaction.
-    Txn(Box<TxnOp<Vec<Op>, Vec<Op>>>),
+pub struct Op {
+    pub(super) kind: OpKind,
+    /// The handle of the request that has become this operation.
+    pub(super) store: Option<Store>,
 }
 
-/// The response to an [`Op`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OpResponse {
-    /// The response to an [`Op::Put`].
-    Put(PutResponse),
-    /// The response to an [`Op::Get`].
-    Get(GetResponse),
-    /// The response to an [`Op::Range`].
-    Range(RangeResponse),
-    /// The response to an [`Op::Delete`].
-    Delete(DeleteResponse),
-    /// The response to an [`Op::Txn`].
-    Txn(Box<Branch<Vec<OpResponse>, Vec<OpResponse>>>),
+/// What an operation does. Its keys lack the prefix of the scope, except in `Command`.
+#[derive(Clone, Debug)]
+pub(in crate::api) enum OpKind {
+    Put(PutCommand),
+    Get(GetQuery),
+    Range(Query),
+    Delete(DeleteCommand),
+    Txn(TxnOp),
+    Command(OpCommand),
+    /// The transaction fails with this error, and is not submitted.
+    Failed(Arc<Error>),
+}
+
+impl OpKind {
+    fn failed(error: Error) -> Self {
+        Self::Failed(Arc::new(error))
+    }
 }
 
 impl Op {
-    /// Writes `value` under `key`, like [`Store::put`](crate::Store::put).
-    pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> Put<()> {
-        Operation::part(PutMethod::new(key.into_bytes(), value.into_bytes()))
+    /// Writes `value` under `key`, like [`Store::put`].
+    pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> Self {
+        Self::new(OpKind::Put(PutCommand::new(key.into_bytes(), value.into_bytes())))
     }
 
-    /// Reads `key`, like [`Store::get`](crate::Store::get).
-    pub fn get(key: impl IntoBytes) -> Get<()> {
-        Operation::part(Read::new(GetQuery::new(key.into_bytes())))
+    /// Reads `key`, like [`Store::get`].
+    pub fn get(key: impl IntoBytes) -> Self {
+        Self::new(OpKind::Get(GetQuery::new(key.into_bytes())))
     }
 
-    /// Reads the keys of `range`, like [`Store::range`](crate::Store::range).
-    pub fn range(range: impl Into<KeyRange>) -> RangeRead<()> {
-        Operation::part(Read::new(Query::new(range.into())))
+    /// Reads the keys of `range`, like [`Store::range`].
+    pub fn range(range: impl Into<KeyRange>) -> Self {
+        Self::new(OpKind::Range(Query::new(range.into())))
     }
 
-    /// Deletes a key or the keys of a range, like [`Store::delete`](crate::Store::delete).
-    pub fn delete(range: impl Into<KeyRange>) -> Delete<()> {
-        Operation::part(DeleteMethod::new(range.into()))
+    /// Deletes a key or the keys of a range, like [`Store::delete`].
+    pub fn delete(range: impl Into<KeyRange>) -> Self {
+        Self::new(OpKind::Delete(DeleteCommand { range: range.into(), prev: false }))
     }
 
     /// Creates a nested transaction.
     ///
     /// Its conditions are checked together with those of the outer transaction, before any
     /// operation is executed.
-    pub fn txn() -> TxnOp<(), ()> {
+    pub fn txn() -> TxnOp {
         TxnOp::default()
     }
-}
 
-macro_rules! impl_into_op {
-    ($($op:ident => $variant:ident),+) => {$(
-        impl From<$op<()>> for Op {
-            fn from(op: $op<()>) -> Self {
-                Self::$variant(op)
-            }
+    fn new(kind: OpKind) -> Self {
+        Self { kind, store: None }
+    }
+
+    /// Converts a request of another module. The keys of its command have the prefix of the scope.
+    ///
+    /// The transaction fails if `command` does, or if the request was polled.
+    pub(crate) fn of_command<M: Method>(
+        request: &MethodCall<M>,
+        command: impl FnOnce(&M) -> Result<OpCommand>,
+    ) -> Self {
+        Self::of_request(request, |method| command(method).map(OpKind::Command))
+    }
+
+    pub(in crate::api) fn of_request<M: Method>(
+        request: &MethodCall<M>,
+        kind: impl FnOnce(&M) -> Result<OpKind>,
+    ) -> Self {
+        let kind = if request.is_new() {
+            kind(request.method())
+        } else {
+            Err(Error::invalid("an operation was polled before it became part of a transaction"))
+        };
+        Self { kind: kind.unwrap_or_else(OpKind::failed), store: Some(request.store().clone()) }
+    }
+
+    /// Reads the state at `revision`, like [`Get::at`](crate::kv::Get::at). For a get or a range.
+    pub fn at(mut self, revision: Revision) -> Self {
+        let (OpKind::Get(GetQuery { at, .. }) | OpKind::Range(Query { at, .. })) = &mut self.kind
+        else {
+            return self.refuse_option("at", "a get or a range");
+        };
+        *at = Some(revision).filter(|revision| revision.get() > 0);
+        self
+    }
+
+    fn refuse_option(mut self, option: &str, kinds: &str) -> Self {
+        if !matches!(self.kind, OpKind::Failed(_)) {
+            let text = format!("the option {option} is only for {kinds}: remove the option");
+            self.kind = OpKind::failed(Error::invalid(text));
         }
-    )+};
-}
-
-impl_into_op!(Put => Put, Get => Get, RangeRead => Range, Delete => Delete);
-
-impl From<TxnOp<Vec<Op>, Vec<Op>>> for Op {
-    fn from(op: TxnOp<Vec<Op>, Vec<Op>>) -> Self {
-        Self::Txn(Box::new(op))
+        self
     }
-}
 
-/// The operations of a branch: a single operation or a collection of operations.
-///
-/// A single operation is the result of a function of [`Op`](crate::Op), or an `Op` itself.
-/// Collections are tuples of up to eight elements, arrays, `Vec`, `Option`, and `()` for no
-/// operation. The response has the same shape as the operations.
-///
-/// A request that was not polled yet is an operation too: a put, get, range or delete of a store
-/// handle, which may be typed, or an [`Enqueue`](crate::queue::Enqueue). It keeps the scope of its
-/// own handle, which must belong to the same node as the transaction. The timeout and the freshness
-/// are those of the transaction.
-///
-/// This trait is sealed and cannot be implemented outside of this crate.
-///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use quorate::Op;
-///
-/// let done = store.txn().then((Op::put("a", "1"), Op::get("b"))).await?;
-/// if let Some((put, got)) = done.branch.then() {
-///     println!("a was written at revision {}, b is {:?}", put.header.revision, got.kv);
-/// }
-/// # Ok(())
-/// # }
-/// ```
-pub trait TxnOps: BranchOps {}
-
-impl<P: BranchOps> TxnOps for P {}
-
-/// The private part of [`TxnOps`].
-pub trait BranchOps: Sized + Unpin + Send {
-    /// The response to the operations, with the same shape.
-    type Response;
-
-    /// These operations, followed by `P`.
-    type And<P: BranchOps>: BranchOps;
-
-    fn and<P: BranchOps>(self, next: P) -> Self::And<P>;
-
-    /// Adds the commands of the operations.
-    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()>;
-
-    /// Takes the responses to the commands that [`add_commands`](Self::add_commands) has added.
-    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<Self::Response>;
-}
-
-/// A method that can also be an operation of a transaction.
-pub(crate) trait OpMethod: Method + Send {
-    /// Returns the command for the operation. Adds the prefix of the scope to its keys.
-    fn to_command(&self, scope: &Scope) -> Result<OpCommand>;
-
-    /// Converts the response to the command.
-    fn convert_response(store: &Store, response: OpCommandResponse) -> Result<Self::Response>;
-}
-
-/// The commands of one branch.
-pub struct BranchCommands<'a> {
-    /// The handle of the transaction.
-    pub(super) store: &'a Store,
-    pub(super) ops: Vec<OpCommand>,
-}
-
-impl fmt::Debug for BranchCommands<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("BranchCommands").field(&self.ops).finish()
-    }
-}
-
-/// The responses to the commands of one branch, in order, and the data to convert them.
-pub struct BranchResponses<'a> {
-    pub(super) remaining: vec::IntoIter<OpCommandResponse>,
-    pub(super) store: &'a Store,
-}
-
-impl BranchResponses<'_> {
-    pub(super) fn next(&mut self) -> Result<OpCommandResponse> {
-        self.remaining.next().ok_or_else(|| {
-            Error::corrupt("too few responses to the operations of a transaction")
-                .with_unknown_outcome()
+    /// Returns the command with which the operation is part of a transaction of `txn_store`.
+    pub(in crate::api) fn to_command(&self, txn_store: &Store) -> Result<OpCommand> {
+        self.store.iter().try_for_each(|store| check_handle(store, txn_store))?;
+        let scope = self.store.as_ref().unwrap_or(txn_store).scope();
+        Ok(match &self.kind {
+            OpKind::Put(put) => {
+                OpCommand::Put(PutCommand { key: scope.full_key(put.key.clone())?, ..put.clone() })
+            }
+            OpKind::Get(GetQuery { key, at }) => {
+                let range = KeyRange::key(scope.full_key(key.clone())?);
+                OpCommand::Range(Query { at: *at, ..Query::new(range) })
+            }
+            OpKind::Range(query) => {
+                let range = scope.full_range(query.range.clone())?;
+                OpCommand::Range(Query { range, ..query.clone() })
+            }
+            OpKind::Delete(delete) => {
+                let range = scope.full_range(delete.range.clone())?;
+                OpCommand::Delete(DeleteCommand { range, ..delete.clone() })
+            }
+            OpKind::Txn(txn) => OpCommand::Txn(txn.to_command(txn_store)?),
+            OpKind::Command(command) => command.clone(),
+            OpKind::Failed(error) => return Err(error.duplicate()),
         })
     }
 }
 
-impl fmt::Debug for BranchResponses<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("BranchResponses").field(&self.remaining.as_slice()).finish()
-    }
-}
-
-/// Returns the error for a response that does not match its operation, which is a bug.
-pub(crate) fn mismatch_error(response: &OpCommandResponse) -> Error {
-    let text = format!("the response does not match the operation: {response:?}");
-    Error::corrupt(text).with_unknown_outcome()
-}
-
-/// Implements `and` for operations that are not a tuple, or a tuple of the maximum length.
-macro_rules! impl_and_as_pair {
-    () => {
-        type And<Next: BranchOps> = (Self, Next);
-
-        fn and<Next: BranchOps>(self, next: Next) -> (Self, Next) {
-            (self, next)
-        }
-    };
-}
-
-pub(in crate::api) use impl_and_as_pair;
-
-impl<R, M: OpMethod<Response = R>> BranchOps for Operation<R, M, ()> {
-    type Response = R;
-
-    impl_and_as_pair!();
-
-    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-        commands.ops.push(self.method().to_command(commands.store.scope())?);
-        Ok(())
-    }
-
-    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<R> {
-        M::convert_response(responses.store, responses.next()?)
-    }
-}
-
-impl<R, M: OpMethod<Response = R, NodeResponse: Send>> BranchOps for Operation<R, M> {
-    type Response = R;
-
-    impl_and_as_pair!();
-
-    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-        commands.ops.push(request_command(self, commands.store)?);
-        Ok(())
-    }
-
-    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<R> {
-        M::convert_response(self.store(), responses.next()?)
-    }
-}
-
-/// Returns the command with which a request becomes part of a transaction of `store`.
-pub(in crate::api) fn request_command<R, M: OpMethod<Response = R>>(
-    request: &Operation<R, M>,
-    store: &Store,
-) -> Result<OpCommand> {
-    if !request.store().is_on_node_of(store) {
+/// Checks that a request of `store` can be part of a transaction of `txn_store`.
+fn check_handle(store: &Store, txn_store: &Store) -> Result<()> {
+    if !store.is_on_node_of(txn_store) {
         return Err(Error::invalid(
             "an operation belongs to a different node than its transaction",
         ));
     }
-    if let Some(fence) = request.store().scope().fence()
-        && !store.scope().fences().any(|it| it == fence)
+    if let Some(fence) = store.scope().fence()
+        && !txn_store.scope().fences().any(|it| it == fence)
     {
         return Err(Error::invalid(
             "an operation has a fence that its transaction lacks: create the transaction through \
              the store of the same guard",
         ));
     }
-    let text = "an operation was polled before it became part of a transaction";
-    let method = request.unsent_method().ok_or_else(|| Error::invalid(text))?;
-    method.to_command(request.store().scope())
+    Ok(())
 }
 
-impl BranchOps for Op {
-    type Response = OpResponse;
-
-    impl_and_as_pair!();
-
-    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-        match self {
-            Self::Put(op) => op.add_commands(commands),
-            Self::Get(op) => op.add_commands(commands),
-            Self::Range(op) => op.add_commands(commands),
-            Self::Delete(op) => op.add_commands(commands),
-            Self::Txn(op) => op.add_commands(commands),
-        }
-    }
-
-    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<OpResponse> {
-        Ok(match self {
-            Self::Put(op) => OpResponse::Put(op.take_response(responses)?),
-            Self::Get(op) => OpResponse::Get(op.take_response(responses)?),
-            Self::Range(op) => OpResponse::Range(op.take_response(responses)?),
-            Self::Delete(op) => OpResponse::Delete(op.take_response(responses)?),
-            Self::Txn(op) => OpResponse::Txn(Box::new(op.take_response(responses)?)),
-        })
-    }
-}
-
-impl BranchOps for () {
-    type Response = ();
-    type And<P: BranchOps> = P;
-
-    fn and<P: BranchOps>(self, next: P) -> P {
-        next
-    }
-
-    fn add_commands(&self, _commands: &mut BranchCommands<'_>) -> Result<()> {
-        Ok(())
-    }
-
-    fn take_response(&self, _responses: &mut BranchResponses<'_>) -> Result<()> {
-        Ok(())
-    }
-}
-
-impl<P: BranchOps> BranchOps for Option<P> {
-    type Response = Option<P::Response>;
-
-    impl_and_as_pair!();
-
-    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-        self.iter().try_for_each(|part| part.add_commands(commands))
-    }
-
-    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<Self::Response> {
-        self.as_ref().map(|part| part.take_response(responses)).transpose()
-    }
-}
-
-impl<P: BranchOps> BranchOps for Vec<P> {
-    type Response = Vec<P::Response>;
-
-    impl_and_as_pair!();
-
-    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-        self.iter().try_for_each(|part| part.add_commands(commands))
-    }
-
-    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<Self::Response> {
-        self.iter().map(|part| part.take_response(responses)).collect()
-    }
-}
-
-impl<P: BranchOps, const N: usize> BranchOps for [P; N] {
-    type Response = [P::Response; N];
-
-    impl_and_as_pair!();
-
-    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-        self.iter().try_for_each(|part| part.add_commands(commands))
-    }
-
-    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<Self::Response> {
-        let all: Vec<P::Response> =
-            self.iter().map(|part| part.take_response(responses)).collect::<Result<_>>()?;
-        Ok(all.try_into().unwrap_or_else(|_| unreachable!("each operation has one response")))
-    }
-}
-
-macro_rules! impl_branch_ops_for_tuple {
-    ($($part:ident $at:tt),+; $($and:tt)+) => {
-        impl<$($part: BranchOps),+> BranchOps for ($($part,)+) {
-            type Response = ($($part::Response,)+);
-
-            $($and)+
-
-            fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-                $(self.$at.add_commands(commands)?;)+
-                Ok(())
+/// Defines the options of one kind of operation.
+macro_rules! impl_op_options {
+    (
+        $request:ident, $text:literal, $kind:ident($state:ident):
+        $($name:ident($($argument:ident: $type:ty)?) => $change:expr;)+
+    ) => {
+        impl Op {$(
+            #[doc = concat!(
+                "Sets the option [`", stringify!($name), "`](crate::kv::", stringify!($request),
+                "::", stringify!($name), ") of ", $text, "."
+            )]
+            pub fn $name(mut self $(, $argument: $type)?) -> Self {
+                let OpKind::$kind($state) = &mut self.kind else {
+                    return self.refuse_option(stringify!($name), $text);
+                };
+                $change;
+                self
             }
-
-            fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<Self::Response> {
-                Ok(($(self.$at.take_response(responses)?,)+))
-            }
-        }
-    };
-    ($($part:ident $at:tt),+) => {
-        impl_branch_ops_for_tuple!(
-            $($part $at),+;
-
-            type And<Next: BranchOps> = ($($part,)+ Next);
-
-            fn and<Next: BranchOps>(self, next: Next) -> Self::And<Next> {
-                ($(self.$at,)+ next)
-            }
-        );
+        )+}
     };
 }
 
-impl_branch_ops_for_tuple!(A 0);
-impl_branch_ops_for_tuple!(A 0, B 1);
-impl_branch_ops_for_tuple!(A 0, B 1, C 2);
-impl_branch_ops_for_tuple!(A 0, B 1, C 2, D 3);
-impl_branch_ops_for_tuple!(A 0, B 1, C 2, D 3, E 4);
-impl_branch_ops_for_tuple!(A 0, B 1, C 2, D 3, E 4, F 5);
-impl_branch_ops_for_tuple!(A 0, B 1, C 2, D 3, E 4, F 5, G 6);
-impl_branch_ops_for_tuple!(A 0, B 1, C 2, D 3, E 4, F 5, G 6, H 7; impl_and_as_pair!(););
+impl_op_options! {
+    Put, "a put", Put(put):
+    prev_value() => put.prev = true;
+    lease(lease: LeaseId) => put.lease = lease;
+    ignore_value() => put.ignore_value = true;
+    ignore_lease() => put.ignore_lease = true;
+}
+
+impl_op_options! {
+    Delete, "a delete", Delete(delete):
+    prev_values() => delete.prev = true;
+}
+
+impl_op_options! {
+    RangeRead, "a range", Range(query):
+    limit(keys: usize) => query.limit = keys;
+    sort_by(by: SortBy) => query.sort = by;
+    order(order: Order) => query.order = order;
+    min_mod_revision(revision: Revision) => query.mod_revision.min = revision;
+    max_mod_revision(revision: Revision) => query.mod_revision.max = revision;
+    min_create_revision(revision: Revision) => query.create_revision.min = revision;
+    max_create_revision(revision: Revision) => query.create_revision.max = revision;
+    keys_only() => query.keys_only = true;
+    count_only() => query.count_only = true;
+}
+
+impl From<TxnOp> for Op {
+    fn from(txn: TxnOp) -> Self {
+        Self::new(OpKind::Txn(txn))
+    }
+}
+
+/// One operation or several, for [`Txn::then`](crate::txn::Txn::then).
+///
+/// One operation is anything that converts to an [`Op`]. Several are a tuple of up to eight
+/// elements, an array, a `Vec` or an `Option`, which can be nested. A tuple can mix types.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store, old: Option<String>) -> quorate::Result<()> {
+/// use quorate::Op;
+///
+/// let job = store.queue("jobs").enqueue("paint the door");
+/// store.txn().then((Op::put("door", "green"), job, old.map(Op::delete))).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not an operation of a transaction",
+    note = "pass an `Op`, a request without `.await`, or a tuple, array, `Vec` or `Option` of them"
+)]
+pub trait IntoOps {
+    /// Appends the operations to `ops`, in order.
+    fn append_to(self, ops: &mut Vec<Op>);
+}
+
+impl<T: Into<Op>> IntoOps for T {
+    fn append_to(self, ops: &mut Vec<Op>) {
+        ops.push(self.into());
+    }
+}
+
+impl<T: IntoOps> IntoOps for Option<T> {
+    fn append_to(self, ops: &mut Vec<Op>) {
+        self.into_iter().for_each(|part| part.append_to(ops));
+    }
+}
+
+impl<T: IntoOps> IntoOps for Vec<T> {
+    fn append_to(self, ops: &mut Vec<Op>) {
+        ops.reserve(self.len());
+        self.into_iter().for_each(|part| part.append_to(ops));
+    }
+}
+
+impl<T: IntoOps, const N: usize> IntoOps for [T; N] {
+    fn append_to(self, ops: &mut Vec<Op>) {
+        self.into_iter().for_each(|part| part.append_to(ops));
+    }
+}
+
+impl IntoOps for () {
+    fn append_to(self, _: &mut Vec<Op>) {}
+}
+
+macro_rules! impl_into_ops_for_tuples {
+    ($(($($part:ident $at:tt),+))+) => {$(
+        impl<$($part: IntoOps),+> IntoOps for ($($part,)+) {
+            fn append_to(self, ops: &mut Vec<Op>) {
+                $(self.$at.append_to(ops);)+
+            }
+        }
+    )+};
+}
+
+impl_into_ops_for_tuples! {
+    (A 0)
+    (A 0, B 1)
+    (A 0, B 1, C 2)
+    (A 0, B 1, C 2, D 3)
+    (A 0, B 1, C 2, D 3, E 4)
+    (A 0, B 1, C 2, D 3, E 4, F 5)
+    (A 0, B 1, C 2, D 3, E 4, F 5, G 6)
+    (A 0, B 1, C 2, D 3, E 4, F 5, G 6, H 7)
+}

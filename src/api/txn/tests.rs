@@ -3,20 +3,21 @@ use std::time::Duration;
 use super::*;
 use crate::api::tests::fake::{FakeMode, FakeResponse, MAX_TXN_OPS, fake_node, filled_node};
 use crate::ids::{LeaseId, Revision};
-use crate::kv::Put;
 use crate::mvcc::KeyRange;
+use crate::state_machine::txn::TxnCommandResponse;
 use crate::state_machine::{CommandResponse, Rejection};
 
 fn rev(revision: u64) -> Revision {
     Revision::new(revision)
 }
 
-fn value(response: &crate::kv::GetResponse) -> &[u8] {
-    response.kv.as_ref().unwrap().value()
+/// Returns the value that the get at `index` has read.
+fn value(done: &TxnResponse, index: usize) -> &[u8] {
+    done.get(index).unwrap().kv.as_ref().unwrap().value()
 }
 
 #[test]
-fn the_response_has_the_shape_of_the_operations() {
+fn each_operation_has_a_response() {
     let (_, store) = filled_node();
     let ops = (
         Op::put("c", "3").prev_value(),
@@ -24,19 +25,42 @@ fn the_response_has_the_shape_of_the_operations() {
         [Op::get("b"), Op::get("c")],
         vec![Op::range(..)],
         Some(Op::delete("a").prev_values()),
-        None::<Put<()>>,
+        None::<Op>,
         (),
     );
     let done = store.txn().then(ops).wait().unwrap();
     assert!(done.succeeded());
     assert_eq!(done.header.revision, rev(4), "TXN-13");
-    let (put, a, [b, c], ranges, deleted, none, ()) = done.branch.then().unwrap();
-    assert_eq!((put.header.revision, put.prev_kv), (rev(4), None), "SEL-8");
-    assert_eq!((value(&a), value(&b), value(&c)), (&b"1"[..], &b"2"[..], &b"3"[..]), "TXN-11");
-    assert_eq!((ranges.len(), ranges[0].count, ranges[0].kvs.len()), (1, 3, 3));
-    let deleted = deleted.unwrap();
+    assert_eq!(done.responses.len(), 6);
+    let put = done.put(0).unwrap();
+    assert_eq!((put.header.revision, &put.prev_kv), (rev(4), &None), "SEL-8");
+    assert_eq!([1, 2, 3].map(|index| value(&done, index)), [b"1", b"2", b"3"], "TXN-11");
+    let (range, deleted) = (done.range(4).unwrap(), done.delete(5).unwrap());
+    assert_eq!((range.count, range.kvs.len()), (3, 3));
     assert_eq!((deleted.deleted, deleted.prev_kvs[0].value()), (1, &b"1"[..]));
-    assert_eq!(none, None);
+    assert!(done.get(6).unwrap_err().is_invalid());
+    assert_eq!(
+        done.get(0).unwrap_err().to_string(),
+        "no get at index 0: the transaction has executed the 6 operations of then"
+    );
+}
+
+/// TXN-20
+#[test]
+fn an_option_of_another_kind_of_operation_is_refused() {
+    let (node, store) = filled_node();
+    let refused = |op: Op| {
+        let error = store.txn().or_else(op).wait().unwrap_err();
+        assert!(error.is_invalid() && node.take_log().is_empty(), "{error}");
+        error.to_string()
+    };
+    assert_eq!(
+        refused(Op::get("a").prev_value().limit(1)),
+        "the option prev_value is only for a put: remove the option"
+    );
+    assert!(refused(Op::put("a", "1").at(rev(2))).contains("only for a get or a range"));
+    assert!(refused(Op::range(..).prev_values()).contains("only for a delete"));
+    assert!(refused(Op::delete("a").keys_only()).contains("only for a range"));
 }
 
 /// TXN-20
@@ -47,13 +71,14 @@ fn repeated_calls_add_operations() {
         let txn = store.txn().when(condition).then(Op::get("a")).then(Op::get("b"));
         txn.or_else(Op::range(..)).or_else([Op::get("b")]).then(Op::put("c", "3"))
     };
-    let (a, b, put) = txn(Compare::exists("a")).wait().unwrap().branch.then().unwrap();
-    assert_eq!((value(&a), value(&b), put.header.revision), (&b"1"[..], &b"2"[..], rev(4)));
-    let (all, [b]) = txn(Compare::absent("a")).wait().unwrap().branch.or_else().unwrap();
-    assert_eq!((all.count, value(&b)), (3, &b"2"[..]));
+    let done = txn(Compare::exists("a")).wait().unwrap();
+    assert_eq!([value(&done, 0), value(&done, 1)], [b"1", b"2"]);
+    assert_eq!(done.put(2).unwrap().header.revision, rev(4));
+    let done = txn(Compare::absent("a")).wait().unwrap();
+    assert_eq!((done.range(0).unwrap().count, value(&done, 1)), (3, &b"2"[..]));
     let inner = Op::txn().then((Op::get("a"), Op::get("b"))).then(Op::get("c"));
-    let inner = store.txn().then(inner).wait().unwrap().branch.then().unwrap();
-    assert_eq!(value(&inner.then().unwrap().2), b"3");
+    let done = store.txn().then(inner).wait().unwrap();
+    assert_eq!(value(done.txn(0).unwrap(), 2), b"3");
 }
 
 /// TXN-1
@@ -69,8 +94,7 @@ fn the_other_branch_is_taken_if_a_condition_fails() {
     let done = txn(&[&true_condition, &false_condition]).wait().unwrap();
     assert!(!done.succeeded());
     assert_eq!(done.header.revision, rev(3));
-    let (a, z) = done.branch.or_else().unwrap();
-    assert_eq!((value(&a), z.kv), (&b"1"[..], None));
+    assert_eq!((value(&done, 0), &done.get(1).unwrap().kv), (&b"1"[..], &None));
     assert!(txn(&[&true_condition]).wait().unwrap().succeeded());
     assert!(txn(&[]).wait().unwrap().succeeded());
 }
@@ -117,23 +141,24 @@ fn nested_transactions_have_their_own_branches() {
     let (_, store) = filled_node();
     let inner = Op::txn().when(Compare::absent("a")).then(Op::get("b")).or_else(Op::get("a"));
     let outer = store.txn().when(Compare::exists("a")).then((inner, Op::put("c", "3")));
-    let (inner, _) = outer.wait().unwrap().branch.then().unwrap();
+    let done = outer.wait().unwrap();
+    let inner = done.txn(0).unwrap();
     assert!(!inner.succeeded());
-    assert_eq!(value(&inner.into_inner()), b"1");
+    assert_eq!(value(inner, 0), b"1");
 }
 
 #[test]
 fn a_list_can_contain_operations_of_any_kind() {
     let (_, store) = filled_node();
-    let inner = Op::txn().then(vec![Op::get("a").into()]).or_else(Vec::new());
+    let inner = Op::txn().then(Op::get("a"));
     let ops: Vec<Op> = vec![
-        Op::put("c", "3").into(),
-        Op::get("c").into(),
-        Op::range("a".."c").keys_only().into(),
-        Op::delete("b").into(),
+        Op::put("c", "3"),
+        store.get("c").into(),
+        Op::range("a".."c").keys_only(),
+        store.delete("b").into(),
         inner.into(),
     ];
-    let Branch::Then(responses) = store.txn().then(ops).wait().unwrap().branch else { panic!() };
+    let responses = store.txn().then(ops).wait().unwrap().responses;
     let [
         OpResponse::Put(_),
         OpResponse::Get(got),
@@ -144,7 +169,7 @@ fn a_list_can_contain_operations_of_any_kind() {
     else {
         panic!("{responses:?}")
     };
-    assert_eq!(value(got), b"3");
+    assert_eq!(got.kv.as_ref().unwrap().value(), b"3");
     assert_eq!((range.count, range.kvs[0].value()), (2, &b""[..]));
     assert_eq!(deleted.deleted, 1);
     assert!(inner.succeeded());
@@ -156,7 +181,7 @@ fn a_read_only_transaction_is_submitted_as_a_read() {
     let (node, store) = filled_node();
     let read = || store.txn().when(Compare::exists("a")).then(Op::get("a")).or_else(Op::range(..));
     let done = read().wait().unwrap();
-    assert_eq!(value(&done.branch.then().unwrap()), b"1");
+    assert_eq!(value(&done, 0), b"1");
     assert_eq!(node.take_log()[0], "read, 5s, Blocking");
     read().serializable().wait().unwrap();
     assert!(node.take_log().is_empty(), "KV-16");
@@ -180,7 +205,7 @@ fn a_read_only_transaction_reports_an_unreadable_revision() {
     let at = |revision| store.txn().then((Op::get("b"), Op::get("a").at(rev(revision)))).wait();
     assert!(at(2).unwrap_err().is_compacted(), "TXN-8");
     assert!(at(4).unwrap_err().is_future_revision(), "TXN-12");
-    assert_eq!(value(&at(3).unwrap().branch.then().unwrap().1), b"1");
+    assert_eq!(value(&at(3).unwrap(), 1), b"1");
 }
 
 /// SEL-9
@@ -241,10 +266,10 @@ fn a_scoped_transaction_reaches_only_its_own_keys() {
         .unwrap();
     let twice = scoped.txn().then((Op::put("k", "1"), Op::delete("k"))).wait().unwrap_err();
     assert_eq!(twice.to_string(), "the key \"k\" is written twice in one transaction");
-    let (_, range, inner) = done.branch.then().unwrap();
+    let (range, inner) = (done.range(1).unwrap(), done.txn(2).unwrap());
     let keys: Vec<&[u8]> = range.kvs.iter().map(crate::KeyValue::key).collect();
     assert_eq!(keys, [b"a", b"c"]);
-    assert_eq!(inner.then().unwrap().prev_kvs[0].key(), b"a");
+    assert_eq!(inner.delete(0).unwrap().prev_kvs[0].key(), b"a");
     let whole = store.range(..).wait().unwrap();
     let keys: Vec<&[u8]> = whole.kvs.iter().map(crate::KeyValue::key).collect();
     assert_eq!(keys, [&b"a"[..], b"b", b"s/c"]);

@@ -6,10 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::api::call::Method;
-use crate::api::operation::{Operation, Read, ReadQuery};
-use crate::api::read::{Get, RangeRead};
-use crate::api::txn::{BranchCommands, BranchOps, BranchResponses, impl_and_as_pair};
+use crate::api::{CacheBuilder, Get, Op, RangeRead};
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{Order, SortBy};
@@ -19,8 +16,8 @@ use crate::mvcc::{Order, SortBy};
 /// Created by [`TypedStore::get`](crate::typed::TypedStore::get),
 /// [`range`](crate::typed::TypedStore::range) and [`cache`](crate::typed::TypedStore::cache).
 ///
-/// A get or a range can also be an operation of a transaction. Its response is then a `Result`,
-/// because the transaction has committed even if a value cannot be decoded.
+/// A get or a range can also be an [`Op`] of a transaction. Its response is then that of the
+/// untyped read: pass its keys to [`TypedStore::decode`](crate::typed::TypedStore::decode).
 ///
 /// # Errors
 ///
@@ -59,37 +56,41 @@ macro_rules! forward_options {
     )+};
 }
 
-impl<R, M: Method<Response = R>, V> TypedRead<Operation<R, M>, V> {
-    forward_options!(Operation: timeout(timeout: Duration));
+/// Defines the methods that all typed reads have.
+macro_rules! impl_typed_read {
+    ($($untyped:ident),+) => {$(
+        impl<V> TypedRead<$untyped, V> {
+            forward_options!($untyped:
+                timeout(timeout: Duration),
+                serializable(),
+                at_least(revision: Revision),
+                max_staleness(age: Duration),
+            );
 
-    /// Blocks the thread until the read completes.
-    ///
-    /// Do not call this on a thread of an async runtime: await the read there.
-    ///
-    /// # Errors
-    ///
-    /// See [`TypedRead`].
-    pub fn wait(self) -> Result<V> {
-        (self.decode)(self.read.wait())
-    }
+            /// Blocks the thread until the read completes.
+            ///
+            /// Do not call this on a thread of an async runtime: await the read there.
+            ///
+            /// # Errors
+            ///
+            /// See [`TypedRead`].
+            pub fn wait(self) -> Result<V> {
+                (self.decode)(self.read.wait())
+            }
 
-    /// Sets the timeout and blocks: the same as `.timeout(timeout).wait()`.
-    ///
-    /// # Errors
-    ///
-    /// See [`TypedRead`].
-    pub fn wait_timeout(self, timeout: Duration) -> Result<V> {
-        self.timeout(timeout).wait()
-    }
+            /// Sets the timeout and blocks: the same as `.timeout(timeout).wait()`.
+            ///
+            /// # Errors
+            ///
+            /// See [`TypedRead`].
+            pub fn wait_timeout(self, timeout: Duration) -> Result<V> {
+                self.timeout(timeout).wait()
+            }
+        }
+    )+};
 }
 
-impl<R, Q: ReadQuery<Response = R>, V> TypedRead<Operation<R, Read<Q>>, V> {
-    forward_options!(Operation:
-        serializable(),
-        at_least(revision: Revision),
-        max_staleness(age: Duration),
-    );
-}
+impl_typed_read!(Get, RangeRead, CacheBuilder);
 
 impl<V> TypedRead<Get, V> {
     forward_options!(Get: at(revision: Revision));
@@ -118,20 +119,9 @@ impl<R: Future + Unpin, V> Future for TypedRead<R, V> {
     }
 }
 
-impl<R, V> BranchOps for TypedRead<R, V>
-where
-    R: BranchOps + Future<Output = Result<<R as BranchOps>::Response>>,
-{
-    type Response = Result<V>;
-
-    impl_and_as_pair!();
-
-    fn add_commands(&self, commands: &mut BranchCommands<'_>) -> Result<()> {
-        self.read.add_commands(commands)
-    }
-
-    fn take_response(&self, responses: &mut BranchResponses<'_>) -> Result<Result<V>> {
-        Ok((self.decode)(Ok(self.read.take_response(responses)?)))
+impl<R: Future + Into<Self>, V> From<TypedRead<R, V>> for Op {
+    fn from(typed: TypedRead<R, V>) -> Self {
+        typed.read.into()
     }
 }
 

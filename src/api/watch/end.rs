@@ -79,7 +79,7 @@ impl WatchCompacted {
     /// new watcher has the options of the old one, but not its ID.
     ///
     /// By default this read needs a leader. A
-    /// [`serializable`](crate::kv::Operation::serializable) read does not, and its result is never
+    /// [`serializable`](crate::kv::Get::serializable) read does not, and its result is never
     /// older than what the watcher has delivered.
     pub fn relist(&self) -> ListAndWatch {
         Watch::clone(&self.watch).list()

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::{Watch, Watcher};
 use crate::api::Store;
-use crate::api::call::{FromResponse, Steps};
-use crate::api::operation::{Operation, Read, ReadQuery, read_in_steps};
+use crate::api::call::{FromResponse, MethodCall, Steps, impl_call};
+use crate::api::read_query::{Read, ReadQuery, impl_freshness_options, read_in_steps};
 use crate::api::response::Header;
 use crate::backend::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
 use crate::error::Result;
@@ -19,8 +19,8 @@ use crate::time::Instant;
 /// the listing or an event of the watcher, and never both. The filters of the watch apply to events
 /// only: the listing contains all keys.
 ///
-/// By default the listing is linearizable. [`serializable`](Operation::serializable),
-/// [`at_least`](Operation::at_least) and [`max_staleness`](Operation::max_staleness) allow older
+/// By default the listing is linearizable. [`serializable`](Self::serializable),
+/// [`at_least`](Self::at_least) and [`max_staleness`](Self::max_staleness) allow older
 /// data. The whole listing is held in memory at once. It shares the values that the store has in
 /// memory.
 ///
@@ -48,10 +48,17 @@ use crate::time::Instant;
 /// # Ok(())
 /// # }
 /// ```
-pub type ListAndWatch = Operation<Listing, Read<ListQuery>>;
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct ListAndWatch {
+    pub(in crate::api) call: MethodCall<Read<ListQuery>>,
+}
+
+impl_call!(ListAndWatch -> Listing);
+impl_freshness_options!(ListAndWatch);
 
 #[derive(Debug)]
-pub struct ListQuery {
+pub(crate) struct ListQuery {
     watch: Watch,
     /// Set when the call is submitted: the watcher starts before anything is read.
     watcher: Option<Watcher>,

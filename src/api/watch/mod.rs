@@ -37,7 +37,8 @@ pub use self::set::{WatchSet, WatchUpdate};
 pub use self::watcher::Watcher;
 pub(crate) use self::watcher::node_end;
 
-use super::operation::Operation;
+use super::call::MethodCall;
+use super::read_query::Read;
 use crate::api::Store;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Revision, WatchId};
@@ -195,7 +196,7 @@ impl Watch {
     pub fn list(mut self) -> ListAndWatch {
         self.spec.from = None;
         let store = self.store.clone();
-        Operation::read(&store, ListQuery::new(self))
+        ListAndWatch { call: MethodCall::new(&store, Read::new(ListQuery::new(self))) }
     }
 
     pub(crate) fn open_cursor(&self, notifier: Notifier) -> Result<Box<dyn EventCursor>> {

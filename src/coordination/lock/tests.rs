@@ -241,16 +241,16 @@ fn a_transaction_commits_only_while_the_lock_is_held() {
         guard.store().txn().then((Op::put("k", value), Op::get("k"))).wait()
     };
     let done = put(&guard, "1").unwrap();
-    let (written, read) = done.branch.then().unwrap();
+    let (written, read) = (done.put(0).unwrap(), done.get(1).unwrap());
     assert_eq!(
         (done.header.revision, written.header.revision),
         (Revision::new(3), Revision::new(3))
     );
-    assert_eq!(read.kv.unwrap().value(), b"1");
+    assert_eq!(read.kv.as_ref().unwrap().value(), b"1");
     // If a condition of the caller does not hold, the lock is not lost.
     let other =
         guard.store().txn().when(Compare::absent("k")).then(Op::delete("k")).or_else(Op::get("k"));
-    assert!(block_on(other).unwrap().branch.or_else().unwrap().kv.is_some());
+    assert!(block_on(other).unwrap().get(0).unwrap().kv.is_some());
     assert!(!guard.is_lost());
 
     // The key is deleted while the transaction is pending.

@@ -2,16 +2,14 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::api::call::{Call, impl_call};
 use crate::api::queue::{ItemClaim, SharedQueue};
-use crate::api::{
-    Delete, DeleteResponse, Header, Op, QueueItem, SessionRef, Txn, TxnOps, TxnResponse,
-};
+use crate::api::{Compare, IntoOps, Op, QueueItem, SessionRef, Txn, TxnResponse};
 use crate::coordination::guard::LockGuard;
 use crate::error::Result;
 
@@ -84,7 +82,9 @@ impl ClaimedItem {
 
     /// Deletes the item after it was processed: see [`Ack`].
     pub fn ack(self) -> Ack {
-        Ack::new(self, ())
+        let txn = self.guard.store().txn();
+        let deletes = [&self.item_key, self.guard.key()].map(Op::delete);
+        Ack { call: AckCall { txn: txn.then(deletes), claimed: self } }
     }
 
     /// Ends the claim without deleting the item, so that other consumers can take it.
@@ -114,82 +114,70 @@ impl Deref for ClaimedItem {
 /// If the request fails, or is dropped before it completes, the claim is released. If the item
 /// still exists then, it is delivered again.
 ///
+/// The response contains the responses to the operations that were added with [`then`](Self::then).
+///
 /// # Errors
 ///
 /// [`is_lost`](crate::Error::is_lost) if the claim no longer exists, because its session has ended.
 /// Another consumer may then have the item, and the operations that were added with
 /// [`then`](Self::then) had no effect. Otherwise the errors of [`Txn`].
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
-pub struct Ack<T: TxnOps = ()> {
-    call: AckCall<T>,
+pub struct Ack {
+    call: AckCall,
 }
 
-struct AckCall<T: TxnOps> {
+struct AckCall {
     claimed: ClaimedItem,
-    /// Deletes the item and the claim.
-    txn: Txn<(Delete<()>, Delete<()>, T)>,
-}
-
-/// The response to an [`Ack`] request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct AckResponse<R> {
-    /// The member that has responded, and the revision at which the item was deleted.
-    pub header: Header,
-    /// The responses of the operations that were added with [`then`](Ack::then).
-    pub responses: R,
+    /// Its first two operations delete the item and the claim.
+    txn: Txn,
 }
 
 impl Ack {
-    /// Adds operations to the transaction that deletes the item.
+    /// Adds conditions to the transaction that deletes the item, like [`Txn::when`].
+    ///
+    /// If a condition does not hold, the request changes nothing, and the claim is released.
+    /// [`TxnResponse::succeeded`] then returns `false`.
+    pub fn when(mut self, conditions: impl IntoIterator<Item = Compare>) -> Self {
+        self.call.txn = self.call.txn.when(conditions);
+        self
+    }
+
+    /// Adds operations to the transaction that deletes the item, like [`Txn::then`].
     ///
     /// They commit only together with the deletion. So the effects of an item on this store happen
     /// exactly once. To add an operation of a [fenced](LockGuard::store) handle, claim the item
     /// through that handle.
-    pub fn then<T: TxnOps>(self, ops: T) -> Ack<T> {
-        let timeout = self.call.txn.call.timeout;
-        let mut ack = Ack::new(self.call.claimed, ops);
-        ack.call.txn.call.timeout = timeout;
-        ack
+    pub fn then(mut self, ops: impl IntoOps) -> Self {
+        self.call.txn = self.call.txn.then(ops);
+        self
     }
 }
 
-impl<T: TxnOps> Ack<T> {
-    fn new(claimed: ClaimedItem, ops: T) -> Self {
-        let txn = claimed.guard.store().txn();
-        let [item, claim] = [&claimed.item_key, claimed.guard.key()].map(Op::delete);
-        Self { call: AckCall { txn: txn.then((item, claim, ops)), claimed } }
-    }
-}
-
-impl<T: TxnOps> AckCall<T> {
+impl AckCall {
     fn set_timeout(&mut self, timeout: Duration) {
         self.txn.call.set_timeout(timeout);
     }
 
-    fn wait(&mut self) -> Result<AckResponse<T::Response>> {
-        let response = self.txn.call.wait()?;
-        self.finish(response)
+    fn wait(&mut self) -> Result<TxnResponse> {
+        self.txn.call.wait().map(|response| self.finish(response))
     }
 
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<AckResponse<T::Response>>> {
-        let response = ready!(self.txn.call.poll(context))?;
-        Poll::Ready(self.finish(response))
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<TxnResponse>> {
+        self.txn.call.poll(context).map_ok(|response| self.finish(response))
     }
 
-    fn finish(
-        &self,
-        response: TxnResponse<(DeleteResponse, DeleteResponse, T::Response), ()>,
-    ) -> Result<AckResponse<T::Response>> {
-        self.claimed.guard.entry().mark_deleted();
-        let (_, _, responses) = response.branch.unconditional()?;
-        Ok(AckResponse { header: response.header, responses })
+    fn finish(&self, mut response: TxnResponse) -> TxnResponse {
+        if response.succeeded() {
+            self.claimed.guard.entry().mark_deleted();
+            response.responses.drain(..2);
+        }
+        response
     }
 }
 
-impl_call!(Ack<T: TxnOps> -> AckResponse<T::Response>);
+impl_call!(Ack -> TxnResponse);
 
-impl<T: TxnOps> fmt::Debug for Ack<T> {
+impl fmt::Debug for Ack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Ack").field(&self.call.claimed).finish()
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use self::claimed_item::{Ack, AckResponse, ClaimedItem};
+pub use self::claimed_item::{Ack, ClaimedItem};
 #[cfg(feature = "serde")]
 pub use self::typed::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
 use crate::api::call::{Call, CallContext};

@@ -314,7 +314,7 @@ fn a_claimed_item_is_exclusive_until_its_release() {
     drop(claimed);
     let claimed = block_on(queue.claim(&other)).unwrap();
     let done = block_on(claimed.ack().then(Op::put("done", "a"))).unwrap();
-    assert_eq!(done.responses.header.revision, done.header.revision);
+    assert_eq!(done.put(0).unwrap().header.revision, done.header.revision);
     assert_eq!(all_keys(&store), ["done"]);
 }
 

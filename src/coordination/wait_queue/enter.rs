@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{ReadMode, WaitQueue, WaitQueueEntry};
 use crate::api::call::CallContext;
 use crate::api::{
-    Compare, Delete, KeyAge, KeyDeletion, Op, Put, SessionRef, TrackedTxn, Txn, map_missing_lease,
+    Compare, KeyAge, KeyDeletion, Op, SessionRef, TrackedTxn, Txn, map_missing_lease,
 };
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
@@ -112,12 +112,7 @@ impl WaitQueue {
         LockGuard::created(&self.store, session_ref.clone(), key, done.header.revision).map(Some)
     }
 
-    fn build_txn(
-        &self,
-        key: &Bytes,
-        lease: LeaseId,
-        options: &EnterOptions,
-    ) -> Txn<(Put<()>, Option<Delete<()>>)> {
+    fn build_txn(&self, key: &Bytes, lease: LeaseId, options: &EnterOptions) -> Txn {
         let mut txn = self.store.txn().when(Compare::absent(key.clone()));
         if let Some(key) = &options.require_absent {
             txn = txn.when(Compare::absent(key.clone()));

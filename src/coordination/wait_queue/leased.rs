@@ -22,8 +22,8 @@ use super::{
 };
 use crate::api::call::{Call, CallContext};
 use crate::api::{
-    Branch, Compare, Event, Header, KeyAge, KeyDeletion, KeyRange, KeyValue, Op, Put, Store,
-    TrackedTxn, run_fenced,
+    Compare, Event, Header, KeyAge, KeyDeletion, KeyRange, KeyValue, Op, Store, TrackedTxn,
+    TxnResponse, run_fenced,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
@@ -111,9 +111,8 @@ impl LeasedEntry {
         let tracked = TrackedTxn::new(txn, move |result| {
             let Ok(done) = result else { return };
             // A key that this write has not created may belong to a holder, unless it still waits.
-            if let Branch::Else((_, own, oldest)) = &done.branch
-                && !own.kv.as_ref().is_some_and(|own| waits(&left.directory, own, &oldest.kvs))
-            {
+            let waits = |(own, oldest)| waits(&left.directory, own, oldest);
+            if !done.succeeded() && !existing_key(done).is_some_and(waits) {
                 return;
             }
             let age = KeyAge::WrittenAt(done.header.revision);
@@ -121,13 +120,12 @@ impl LeasedEntry {
         });
         let done = tracked?.run(context).await?;
         let entered_at = done.header.revision;
-        let (create_revision, is_settled) = match done.branch {
-            Branch::Then(_) => (entered_at, false),
-            Branch::Else((_, own, oldest)) => {
-                let own = own.kv.filter(|kv| kv.lease() == lease);
-                let own = own.ok_or_else(|| lost_error(&key))?;
-                (own.create_revision(), !waits(&queue.directory, &own, &oldest.kvs))
-            }
+        let (create_revision, is_settled) = if done.succeeded() {
+            (entered_at, false)
+        } else {
+            let existing = existing_key(&done).filter(|(own, _)| own.lease() == lease);
+            let (own, oldest) = existing.ok_or_else(|| lost_error(&key))?;
+            (own.create_revision(), !waits(&queue.directory, own, oldest))
         };
         Ok(Self { queue, lease, key, create_revision, entered_at, is_settled })
     }
@@ -191,6 +189,11 @@ impl Drop for LeasedEntry {
     }
 }
 
+/// Returns the key that the write of [`LeasedEntry::enter`] has found, and the oldest keys.
+fn existing_key(done: &TxnResponse) -> Option<(&KeyValue, &[KeyValue])> {
+    Some((done.get(1).ok()?.kv.as_ref()?, &done.range(2).ok()?.kvs))
+}
+
 /// Returns whether one of `others` is an entry that is older than `own`.
 fn waits(directory: &[u8], own: &KeyValue, others: &[KeyValue]) -> bool {
     let is_older = |kv: &KeyValue| kv.create_revision() < own.create_revision();
@@ -221,7 +224,7 @@ pub(in crate::coordination) async fn hold_key(
 }
 
 /// Returns a put with a lease. Without a value, the key keeps the one that it has.
-fn put(key: &Bytes, lease: LeaseId, value: Option<Bytes>) -> Put<()> {
+fn put(key: &Bytes, lease: LeaseId, value: Option<Bytes>) -> Op {
     match value {
         Some(value) => Op::put(key.clone(), value).lease(lease),
         None => Op::put(key.clone(), "").lease(lease).ignore_value(),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::is_wait_queue_entry;
 use crate::api::call::CallContext;
-use crate::api::{KeyRange, KeyValue, Op, Order, RangeRead, RangeResponse, SortBy, Store};
+use crate::api::{KeyRange, KeyValue, Op, OpResponse, Order, RangeResponse, SortBy, Store};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
 
@@ -103,10 +103,7 @@ impl WaitQueueReader<'_> {
     /// Runs the reads in order, in one transaction unless `max_txn_ops` is too small for that.
     ///
     /// Also returns the revision of the first read.
-    async fn read_ranges(
-        &self,
-        mut ranges: Vec<RangeRead<()>>,
-    ) -> Result<(Revision, Vec<RangeResponse>)> {
+    async fn read_ranges(&self, mut ranges: Vec<Op>) -> Result<(Revision, Vec<RangeResponse>)> {
         // A halted node can still be read, but its state no longer follows the cluster.
         self.store.check_open()?;
         let (max_ops, mut revision, mut pages) =
@@ -120,7 +117,10 @@ impl WaitQueueReader<'_> {
                 ReadMode::Waiting => txn.serializable().timeout(Duration::MAX).await?,
             };
             revision.get_or_insert(done.header.revision);
-            pages.extend(done.branch.unconditional()?);
+            pages.extend(done.responses.into_iter().filter_map(|response| match response {
+                OpResponse::Range(page) => Some(page),
+                _ => None,
+            }));
         }
         Ok((revision.unwrap_or_default(), pages))
     }
@@ -128,10 +128,10 @@ impl WaitQueueReader<'_> {
 
 impl Selection {
     /// Returns the read of the selection. It looks for a single entry among `page_keys` keys.
-    pub(super) fn to_range(self, directory: &Bytes, page_keys: usize) -> RangeRead<()> {
+    pub(super) fn to_range(self, directory: &Bytes, page_keys: usize) -> Op {
         let all = Op::range(KeyRange::prefix(directory.clone()));
         let all = all.sort_by(SortBy::CreateRevision).limit(MAX_KEYS);
-        let older = |all: RangeRead<()>, position: Revision| {
+        let older = |all: Op, position: Revision| {
             all.keys_only().max_create_revision(Revision::new(position.get().saturating_sub(1)))
         };
         match self {

@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use quorate::kv::Put;
-use quorate::kv::{Get, GetResponse, PutResponse};
+use quorate::kv::{Get, GetResponse};
 use quorate::txn::{Transact, TransactResponse, Txn, TxnResponse};
 use quorate::{Compare, KeyValue, Op, Revision, Store};
 
@@ -31,10 +30,9 @@ struct CompareAndSetTarget {
     value: Bytes,
 }
 
-#[expect(clippy::large_enum_variant, reason = "a box would add an allocation to each write")]
 enum CompareAndSetStep {
     Read(Get),
-    Write(Txn<Put<()>>),
+    Write(Txn),
 }
 
 /// The result of a [`CompareAndSet`].
@@ -70,7 +68,7 @@ impl CompareAndSet {
 
 impl CompareAndSetResponse {
     /// Returns `None` if the write failed because the key had changed.
-    fn if_succeeded(written: &TxnResponse<PutResponse, ()>, tries: u64) -> Option<Self> {
+    fn if_succeeded(written: &TxnResponse, tries: u64) -> Option<Self> {
         written.succeeded().then_some(Self { revision: written.header.revision, tries })
     }
 }

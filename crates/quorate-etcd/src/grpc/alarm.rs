@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 use quorate::members::MemberList;
-use quorate::txn::TxnOps;
-use quorate::{Compare, Header, KeyRange, Node, NodeId, Store};
+use quorate::txn::TxnResponse;
+use quorate::{Compare, KeyRange, Node, NodeId, Op, Store};
 
 use super::Services;
 use super::error::EtcdError;
@@ -42,17 +42,16 @@ pub fn alarm_attribute(member: NodeId) -> (Bytes, Bytes) {
 }
 
 impl Services {
-    /// Runs operations that add data, unless there is an alarm.
-    pub(super) async fn write_unless_alarm<T: TxnOps>(
+    /// Runs an operation that adds data, unless there is an alarm.
+    pub(super) async fn write_unless_alarm(
         &self,
         store: &Store,
-        ops: T,
-    ) -> Result<(Header, T::Response), EtcdError> {
+        op: Op,
+    ) -> Result<TxnResponse, EtcdError> {
         let no_alarm = Compare::no_attribute(KeyRange::prefix(Bytes::from(PREFIX)));
-        match store.txn().when(no_alarm).then(ops).await {
-            Ok(response) => {
-                Ok((response.header, response.branch.then().ok_or(EtcdError::NoSpace)?))
-            }
+        match store.txn().when(no_alarm).then(op).await {
+            Ok(response) if response.succeeded() => Ok(response),
+            Ok(_) => Err(EtcdError::NoSpace),
             Err(error) => Err(self.raise_if_no_space(error).await),
         }
     }

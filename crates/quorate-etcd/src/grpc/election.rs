@@ -48,8 +48,9 @@ impl Election for Services {
             // A missing key has the create revision 0, which a request may name too.
             let txn = Op::txn().when(Compare::exists(&key)).when(is_candidate);
             let txn = txn.then(Op::put(key, value).ignore_lease());
-            let (header, branch) = self.write_unless_alarm(&rights.store, txn).await?;
-            branch.then().map(|_| convert::header(header)).ok_or(EtcdError::ElectionNotLeader)
+            let done = self.write_unless_alarm(&rights.store, txn.into()).await?;
+            let header = done.txn(0)?.succeeded().then(|| convert::header(done.header));
+            header.ok_or(EtcdError::ElectionNotLeader)
         });
         let header = proclaim.await.map_err(EtcdError::without_code)?;
         Ok(Response::new(pb::ProclaimResponse { header }))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
 use metrics::counter;
-use quorate::kv::{Delete, DeleteResponse, Put, PutResponse, RangeRead, RangeResponse};
+use quorate::kv::{DeleteResponse, PutResponse, RangeResponse};
 use quorate::{Op, Order, SortBy, Store};
 use tonic::{Request, Response, Status};
 
@@ -89,10 +89,10 @@ impl Kv for Services {
         let put = caller.write(|rights| async move {
             let put = put_op(request.clone())?;
             self.check_size(request)?;
-            self.write_unless_alarm(&rights.store, put).await
+            Ok(put_response(self.write_unless_alarm(&rights.store, put).await?.put(0)?))
         });
-        let (_, response) = put.await?;
-        Ok(self.send(&connection, put_response(&response)).await)
+        let response = put.await?;
+        Ok(self.send(&connection, response).await)
     }
 
     async fn delete_range(
@@ -114,8 +114,8 @@ impl Kv for Services {
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
         let connection = ClientConnection::of(&request);
-        let (header, branch) = self.run_txn(self.caller(&request), request.get_ref()).await?;
-        let bytes = txn::response_size(&branch);
+        let done = self.run_txn(self.caller(&request), request.get_ref()).await?;
+        let bytes = txn::response_size(&done);
         if bytes > MAX_TXN_RESPONSE_BYTES {
             return Err(Status::resource_exhausted(format!(
                 "the transaction has run, but its response needs {bytes} bytes (limit \
@@ -123,7 +123,7 @@ impl Kv for Services {
             )));
         }
         let reservation = self.reserve(&connection, bytes).await;
-        convert_and_send(reservation, move || txn::txn_response(header, branch)).await
+        convert_and_send(reservation, move || txn::txn_response(done.header, done)).await
     }
 
     async fn compact(
@@ -154,7 +154,7 @@ pub(super) async fn read_range(
     Ok(if request.serializable { read.serializable() } else { read }.await?)
 }
 
-pub(super) fn range_op(request: pb::RangeRequest) -> Result<RangeRead<()>, EtcdError> {
+pub(super) fn range_op(request: pb::RangeRequest) -> Result<Op, EtcdError> {
     let range = convert::key_range(request.key, request.range_end)?;
     Ok(with_range_options!(Op::range(range), request))
 }
@@ -173,7 +173,7 @@ fn sorting(target: i32, order: i32) -> Result<(SortBy, Order), EtcdError> {
     }
 }
 
-pub(super) fn put_op(request: pb::PutRequest) -> Result<Put<()>, EtcdError> {
+pub(super) fn put_op(request: pb::PutRequest) -> Result<Op, EtcdError> {
     if request.key.is_empty() {
         return Err(EtcdError::EmptyKey);
     }
@@ -193,7 +193,7 @@ pub(super) fn put_op(request: pb::PutRequest) -> Result<Put<()>, EtcdError> {
     Ok(if request.prev_kv { put.prev_value() } else { put })
 }
 
-pub(super) fn delete_op(request: pb::DeleteRangeRequest) -> Result<Delete<()>, EtcdError> {
+pub(super) fn delete_op(request: pb::DeleteRangeRequest) -> Result<Op, EtcdError> {
     let delete = Op::delete(convert::key_range(request.key, request.range_end)?);
     Ok(if request.prev_kv { delete.prev_values() } else { delete })
 }

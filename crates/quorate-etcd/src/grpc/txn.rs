@@ -1,9 +1,10 @@
 //! Converts transactions and their responses.
 
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate::txn::{Branch, OpResponse, TxnOp};
+use quorate::txn::{OpResponse, TxnResponse};
 use quorate::{Compare, Header, Op, Store};
 use tonic::Code;
 
@@ -19,14 +20,12 @@ use crate::proto::etcdserverpb::response_op::Response;
 /// The maximum nesting depth. The check of the alarm takes one of the library's 16 levels.
 const MAX_DEPTH: usize = 15;
 
-type BranchResponses = Branch<Vec<OpResponse>, Vec<OpResponse>>;
-
 impl Services {
     pub(super) async fn run_txn(
         &self,
         mut caller: RpcCaller,
         request: &pb::TxnRequest,
-    ) -> Result<(Header, BranchResponses), EtcdError> {
+    ) -> Result<TxnResponse, EtcdError> {
         let call =
             |rights: Arc<UserRights>| async move { self.try_txn(&rights.store, request).await };
         if changes_keys(request) { caller.write(call).await } else { caller.read(call).await }
@@ -36,7 +35,7 @@ impl Services {
         &self,
         store: &Store,
         request: &pb::TxnRequest,
-    ) -> Result<(Header, BranchResponses), EtcdError> {
+    ) -> Result<TxnResponse, EtcdError> {
         let size = self.check_size(request);
         let mut contents = TxnContents::default();
         let parts = contents.convert(request, self.settings.max_txn_ops, MAX_DEPTH)?;
@@ -45,15 +44,17 @@ impl Services {
         }
         metrics::counter!("etcd_mvcc_txn_total").increment(1);
         if contents.has_put {
-            return self.write_unless_alarm(store, parts.into_op()).await;
+            let mut done = self.write_unless_alarm(store, parts.into_op()).await?;
+            return match done.responses.pop() {
+                Some(OpResponse::Txn(nested)) => Ok(nested),
+                other => Err(unexpected_response(&other)),
+            };
         }
-        let txn = store.txn().then(parts.success).or_else(parts.failure);
-        let mut txn = parts.compares.into_iter().fold(txn, quorate::txn::Txn::when);
+        let mut txn = store.txn().when(parts.compares).then(parts.success).or_else(parts.failure);
         if !contents.is_write && contents.has_serializable_read && !contents.has_linearizable_read {
             txn = txn.serializable();
         }
-        let response = txn.await?;
-        Ok((response.header, response.branch))
+        Ok(txn.await?)
     }
 }
 
@@ -74,9 +75,8 @@ struct TxnParts {
 }
 
 impl TxnParts {
-    fn into_op(self) -> TxnOp<Vec<Op>, Vec<Op>> {
-        let op = Op::txn().then(self.success).or_else(self.failure);
-        self.compares.into_iter().fold(op, TxnOp::when)
+    fn into_op(self) -> Op {
+        Op::txn().when(self.compares).then(self.success).or_else(self.failure).into()
     }
 }
 
@@ -120,16 +120,16 @@ impl TxnContents {
             Request::RequestRange(range) => {
                 self.has_serializable_read |= range.serializable;
                 self.has_linearizable_read |= !range.serializable;
-                kv::range_op(range.clone())?.into()
+                kv::range_op(range.clone())?
             }
             Request::RequestPut(put) => {
                 self.has_put = true;
-                kv::put_op(put.clone())?.into()
+                kv::put_op(put.clone())?
             }
-            Request::RequestDeleteRange(delete) => kv::delete_op(delete.clone())?.into(),
+            Request::RequestDeleteRange(delete) => kv::delete_op(delete.clone())?,
             Request::RequestTxn(txn) => {
                 let max_depth = max_depth.checked_sub(1).ok_or(EtcdError::TooManyOps)?;
-                self.convert(txn, max_ops, max_depth)?.into_op().into()
+                self.convert(txn, max_ops, max_depth)?.into_op()
             }
         })
     }
@@ -177,23 +177,22 @@ fn condition(compare: pb::Compare) -> Result<Compare, EtcdError> {
 }
 
 /// Returns the memory that the response to a transaction needs.
-pub(super) fn response_size(branch: &BranchResponses) -> usize {
-    let (Branch::Then(responses) | Branch::Else(responses)) = branch;
+pub(super) fn response_size(done: &TxnResponse) -> usize {
     let size = |response: &OpResponse| match response {
         OpResponse::Range(range) => size_of_keys(&range.kvs),
         OpResponse::Put(put) => size_of_keys(&put.prev_kv),
         OpResponse::Delete(delete) => size_of_keys(&delete.prev_kvs),
-        OpResponse::Txn(branch) => response_size(branch),
+        OpResponse::Txn(nested) => response_size(nested),
         _ => 0,
     };
-    responses.iter().map(size).sum()
+    done.responses.iter().map(size).sum()
 }
 
 pub(super) fn txn_response(
     header: Header,
-    branch: BranchResponses,
+    done: TxnResponse,
 ) -> Result<pb::TxnResponse, EtcdError> {
-    let succeeded = branch.succeeded();
+    let succeeded = done.succeeded();
     let convert_op = |response| {
         let response = match response {
             OpResponse::Range(range) => Response::ResponseRange(kv::range_response(&range)),
@@ -201,14 +200,15 @@ pub(super) fn txn_response(
             OpResponse::Delete(delete) => {
                 Response::ResponseDeleteRange(kv::delete_response(&delete))
             }
-            OpResponse::Txn(branch) => Response::ResponseTxn(txn_response(header, *branch)?),
-            other => {
-                let text = format!("unexpected response in a transaction: {other:?}");
-                return Err(EtcdError::Other(Code::Internal, text));
-            }
+            OpResponse::Txn(nested) => Response::ResponseTxn(txn_response(header, nested)?),
+            other => return Err(unexpected_response(&other)),
         };
         Ok(pb::ResponseOp { response: Some(response) })
     };
-    let responses = branch.into_inner().into_iter().map(convert_op).collect::<Result<_, _>>()?;
+    let responses = done.responses.into_iter().map(convert_op).collect::<Result<_, _>>()?;
     Ok(pb::TxnResponse { header: convert::header(header), succeeded, responses })
+}
+
+fn unexpected_response(response: &dyn fmt::Debug) -> EtcdError {
+    EtcdError::Other(Code::Internal, format!("unexpected response in a transaction: {response:?}"))
 }

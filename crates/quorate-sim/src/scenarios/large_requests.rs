@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::Scenario;
 use crate::{Builder, Seed};
-use quorate::kv::RangeRead;
 use quorate::{Compare, KeyRange, Op, Result, Store};
 
 fn jobs() -> KeyRange {
@@ -55,7 +54,7 @@ fn count_polls<T>(scenario: &Scenario, call: impl Future<Output = Result<T>>) ->
 ///
 /// If the store has 100 keys, the caller's thread runs the reads in three parts, and yields between
 /// them.
-fn many_reads() -> Vec<RangeRead<()>> {
+fn many_reads() -> Vec<Op> {
     (0..100).map(|_| Op::range(jobs())).collect()
 }
 

@@ -11,7 +11,6 @@ use quorate::internals::{
     PendingDeletion, SessionInternals, TxnCommand, end_sessions,
 };
 use quorate::kv::{GetResponse, RangeRead, RangeResponse};
-use quorate::txn::Branch;
 use quorate::{Compare, KeyRange, LeaseId, Op, Revision, Store};
 
 /// A timeout that is longer than any script takes.
@@ -147,7 +146,8 @@ impl ClusterScript {
         let (key, value): (String, String) = (args.next()?, args.next()?);
         let seen = Revision::new(args.key("seen")?.unwrap_or(0));
         let keys = [Some(key.clone()), args.key("also")?].into_iter().flatten();
-        let puts: Vec<_> = keys.map(|key| Op::from(Op::put(key, value.clone()))).collect();
+        let puts: Vec<_> = keys.map(|key| Op::put(key, value.clone())).collect();
+        let count = puts.len();
         let past = args.revision()?.map(|at| Op::get(key.clone()).at(at));
         let text = format!("swap {key}={}", output::short(value.as_bytes()));
         let call = store.txn().when(Compare::mod_revision(key.clone()).equals(seen));
@@ -156,17 +156,13 @@ impl ClusterScript {
             let response = call.await?;
             let revision = response.header.revision;
             let kv =
-                |got: GetResponse| got.kv.as_ref().map_or("nothing".to_owned(), output::key_value);
-            Ok(match response.branch {
-                Branch::Then((puts, past)) => {
-                    let past =
-                        past.map_or(String::new(), |past| format!(", old value {}", kv(past)));
-                    format!("{} put at revision {revision}{past}", puts.len())
-                }
-                Branch::Else(got) => {
-                    format!("comparison failed, found {}, revision {revision}", kv(got))
-                }
-            })
+                |got: &GetResponse| got.kv.as_ref().map_or("nothing".to_owned(), output::key_value);
+            if !response.succeeded() {
+                let found = kv(response.get(0)?);
+                return Ok(format!("comparison failed, found {found}, revision {revision}"));
+            }
+            let past = response.get(count).map(|past| format!(", old value {}", kv(past)));
+            Ok(format!("{count} put at revision {revision}{}", past.unwrap_or_default()))
         })
     }
 

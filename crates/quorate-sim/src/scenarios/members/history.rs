@@ -6,7 +6,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate::internals::{NodeCore, Output, Record};
 use quorate::members::MemberState;
-use quorate::txn::Branch;
 use quorate::{Compare, Config, Op, Result};
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, with_snapshots};
@@ -191,7 +190,7 @@ fn nested_comparisons_of_one_value_have_their_own_results() {
     let is = |letter| Op::txn().when(Compare::value("k").equals(value(letter)));
     let outer = || scenario.store("a").unwrap().txn().when(Compare::value("k").equals(value(b'x')));
     let read = scenario.block_on(outer().then(is(b'y')).or_else(is(b'z'))).unwrap().unwrap();
-    assert!(matches!(read.branch, Branch::Else(nested) if nested.succeeded()));
+    assert!(!read.succeeded() && read.txn(0).unwrap().succeeded());
     let write = outer().then(is(b'y')).or_else(is(b'z').then(Op::put("seen", "1")));
     scenario.block_on(write).unwrap().unwrap();
     assert_eq!(scenario.get_value("b", "seen").unwrap(), b"1");

@@ -13,7 +13,6 @@ use quorate::internals::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, Query,
 };
 use quorate::kv::ChunkedRead;
-use quorate::txn::{Txn, TxnOp};
 use quorate::{Compare, Error, Store};
 
 /// The number of keys in a chunk.
@@ -160,7 +159,7 @@ pub(crate) async fn perform(store: &Store, op: &Operation, timeout: Duration) ->
         Operation::Txn { txn, serializable } => {
             let call = store.txn().timeout(timeout);
             let call = if serializable { call.serializable() } else { call };
-            let call = txn.compares.iter().map(condition).fold(call, Txn::when);
+            let call = call.when(txn.compares.iter().map(condition));
             let (then, or_else) = (to_public_ops(&txn.success), to_public_ops(&txn.failure));
             CallResponse::from(&call.then(then).or_else(or_else).await)
         }
@@ -177,25 +176,22 @@ fn to_public_ops(ops: &[OpCommand]) -> Vec<quorate::Op> {
 fn to_public_op(op: &OpCommand) -> quorate::Op {
     match op {
         OpCommand::Put(put) => {
-            with_put_options!(quorate::Op::put(put.key.clone(), put.value.clone()), put).into()
+            with_put_options!(quorate::Op::put(put.key.clone(), put.value.clone()), put)
         }
         OpCommand::Range(query) => {
-            with_query_options!(quorate::Op::range(query.range.clone()), query).into()
+            with_query_options!(quorate::Op::range(query.range.clone()), query)
         }
         OpCommand::Delete(DeleteCommand { range, prev }) => {
             let delete = quorate::Op::delete(range.clone());
-            if *prev { delete.prev_values() } else { delete }.into()
+            if *prev { delete.prev_values() } else { delete }
         }
         OpCommand::Txn(txn) => {
-            let nested = txn.compares.iter().map(condition);
-            let nested = nested.fold(quorate::Op::txn(), TxnOp::when);
+            let nested = quorate::Op::txn().when(txn.compares.iter().map(condition));
             nested.then(to_public_ops(&txn.success)).or_else(to_public_ops(&txn.failure)).into()
         }
         // Random calls never contain an enqueue, so this arm returns an empty transaction.
         // `holder/queue.rs` tests enqueues in transactions.
-        OpCommand::Enqueue(_) => quorate::Op::from(
-            quorate::Op::txn().then(to_public_ops(&[])).or_else(to_public_ops(&[])),
-        ),
+        OpCommand::Enqueue(_) => quorate::Op::txn().into(),
     }
 }
 

@@ -1,0 +1,121 @@
+//! What all reads have in common.
+//!
+//! All reads have the same [`Method`](super::call::Method): [`Read`] waits until the state of this
+//! member is recent enough, and then runs its [`ReadQuery`] on the caller's thread, in steps if it
+//! is large.
+
+use super::call::{Steps, yield_now};
+use crate::api::Store;
+use crate::backend::{Freshness, Lookup, Response};
+use crate::error::Result;
+use crate::mvcc::{LongRead, MissingValues, MvccReader, ReadInSteps, STEP_KEYS};
+use crate::time::Instant;
+
+/// The method of all reads. By default a read is linearizable.
+#[derive(Clone, Debug)]
+pub(crate) struct Read<Q> {
+    pub(crate) query: Q,
+    pub(super) freshness: Freshness,
+    /// Set when the read starts, if it has a timeout of its own.
+    pub(super) deadline: Option<Instant>,
+}
+
+/// A query that runs on the state of a member.
+pub(crate) trait ReadQuery: Unpin {
+    type Response;
+
+    /// Checks the query and adds the prefix of the scope to its keys. Called once, before `run`.
+    fn prepare(&mut self, store: &Store) -> Result<()>;
+
+    /// Runs the query. The state is as recent as the caller requires. Called once.
+    ///
+    /// `deadline` is that of the call. It limits the wait for values from the disk.
+    fn run(
+        &mut self,
+        store: &Store,
+        reader: &MvccReader,
+        deadline: Option<Instant>,
+    ) -> Result<Steps<Self::Response>>;
+
+    /// Returns the request that a client sends instead of running the query.
+    fn to_lookup(&self, freshness: Freshness) -> Lookup;
+
+    /// Converts the response to that request.
+    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Self::Response>>;
+}
+
+/// Runs the first step of a read, and returns the others. `convert` receives the result.
+pub(crate) fn read_in_steps<Q, R>(
+    store: &Store,
+    reader: &MvccReader,
+    query: &Q,
+    deadline: Option<Instant>,
+    convert: impl FnOnce(&Store, Q::Output) -> R + Send + 'static,
+) -> Result<Steps<R>>
+where
+    Q: ReadInSteps<Progress: Send, Output: Send> + Clone + Send + 'static,
+{
+    let mut read = LongRead::default();
+    if let Some((output, missing)) = step(&mut read, query, reader)? {
+        return Ok(store.finish_read(output, missing, deadline, convert));
+    }
+    let (store, query) = (store.clone(), query.clone());
+    Ok(Steps::of(async move {
+        loop {
+            yield_now().await;
+            let oldest = read.oldest_revision();
+            store.provide_values(&mut read, oldest, deadline).await?;
+            if let Some((output, missing)) = step(&mut read, &query, store.response_reader()?)? {
+                return Ok(convert(&store, store.load_values(output, missing, deadline).await?));
+            }
+        }
+    }))
+}
+
+/// Runs one step of a read. Returns the result if it is complete, and the values that it lacks.
+fn step<Q: ReadInSteps>(
+    read: &mut LongRead<Q>,
+    query: &Q,
+    reader: &MvccReader,
+) -> Result<Option<(Q::Output, Option<MissingValues>)>> {
+    let Some(mut output) = read.step(query, reader, STEP_KEYS)? else { return Ok(None) };
+    // If the revision has been freed just now, the read starts again.
+    let missing = reader.fill_cached(read.oldest_revision(), &mut output).ok();
+    Ok(missing.map(|missing| (output, missing)))
+}
+
+impl<Q> Read<Q> {
+    pub(crate) fn new(query: Q) -> Self {
+        Self { query, freshness: Freshness::default(), deadline: None }
+    }
+}
+
+/// Implements the options of [`Get`](crate::kv::Get) for the freshness of another read.
+macro_rules! impl_freshness_options {
+    ($read:ident) => {
+        impl $read {
+            /// Reads the state of this member as it is, like
+            /// [`Get::serializable`](crate::kv::Get::serializable).
+            pub fn serializable(mut self) -> Self {
+                self.call.method_mut().freshness.serializable = true;
+                self
+            }
+
+            /// Accepts the state of this member if it has reached `revision`, like
+            /// [`Get::at_least`](crate::kv::Get::at_least).
+            pub fn at_least(mut self, revision: crate::Revision) -> Self {
+                self.call.method_mut().freshness.at_least = revision;
+                self
+            }
+
+            /// Accepts the state of this member if it is at most `age` old, like
+            /// [`Get::max_staleness`](crate::kv::Get::max_staleness).
+            pub fn max_staleness(mut self, age: ::std::time::Duration) -> Self {
+                self.call.method_mut().freshness.max_staleness = Some(age);
+                self
+            }
+        }
+    };
+}
+
+pub(super) use impl_freshness_options;

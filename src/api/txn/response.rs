@@ -1,0 +1,132 @@
+//! The response to a transaction.
+
+use super::TxnOp;
+use super::ops::{Op, OpKind};
+use crate::api::Store;
+use crate::api::read::range_response;
+use crate::api::response::{DeleteResponse, GetResponse, Header, PutResponse, RangeResponse};
+use crate::error::{Error, Result};
+use crate::state_machine::txn::{OpCommandResponse, TxnCommandResponse};
+
+/// The response to a [`Txn`](crate::txn::Txn), or to a nested transaction.
+///
+/// [`put`](Self::put), [`get`](Self::get) and the like return the response to the operation at an
+/// index of the branch that was taken. The first operation has the index 0.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// use quorate::Op;
+///
+/// let done = store.txn().then([Op::delete("a"), Op::get("b")]).await?;
+/// println!("{} keys deleted, b is {:?}", done.delete(0)?.deleted, done.get(1)?.kv);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TxnResponse {
+    /// The member that has responded. The revision is that of the changes, or the current one if
+    /// the transaction has changed nothing.
+    pub header: Header,
+    /// One response for each operation of the branch that was taken, in order.
+    pub responses: Vec<OpResponse>,
+    succeeded: bool,
+}
+
+/// The response to an [`Op`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OpResponse {
+    /// The response to a put or an enqueue.
+    Put(PutResponse),
+    /// The response to a get.
+    Get(GetResponse),
+    /// The response to a range read.
+    Range(RangeResponse),
+    /// The response to a delete.
+    Delete(DeleteResponse),
+    /// The response to a nested transaction.
+    Txn(TxnResponse),
+}
+
+macro_rules! response_getters {
+    ($($name:ident: $variant:ident($response:ty), $text:literal;)+) => {$(
+        #[doc = concat!("Returns the response to the ", $text, " at `index`.")]
+        ///
+        /// # Errors
+        ///
+        /// [`is_invalid`](Error::is_invalid) if the branch that was taken has no such operation at
+        /// `index`. The transaction has been executed all the same.
+        pub fn $name(&self, index: usize) -> Result<&$response> {
+            match self.responses.get(index) {
+                Some(OpResponse::$variant(response)) => Ok(response),
+                _ => Err(self.missing_response_error($text, index)),
+            }
+        }
+    )+};
+}
+
+impl TxnResponse {
+    pub(super) fn new(txn: &TxnOp, store: &Store, response: TxnCommandResponse) -> Result<Self> {
+        let TxnCommandResponse { revision, succeeded, responses } = response;
+        let ops = if succeeded { &txn.then } else { &txn.or_else };
+        if responses.len() < ops.len() {
+            let text = "too few responses to the operations of a transaction";
+            return Err(Error::corrupt(text).with_unknown_outcome());
+        }
+        let responses = ops.iter().zip(responses).map(|(op, it)| OpResponse::new(op, store, it));
+        let responses = responses.collect::<Result<_>>()?;
+        Ok(Self { header: Header::new(store, revision), responses, succeeded })
+    }
+
+    /// Returns whether all conditions were true, so that the `then` branch was taken.
+    pub fn succeeded(&self) -> bool {
+        self.succeeded
+    }
+
+    response_getters! {
+        put: Put(PutResponse), "put";
+        get: Get(GetResponse), "get";
+        range: Range(RangeResponse), "range read";
+        delete: Delete(DeleteResponse), "delete";
+        txn: Txn(TxnResponse), "nested transaction";
+    }
+
+    fn missing_response_error(&self, kind: &str, index: usize) -> Error {
+        let (branch, len) = (if self.succeeded { "then" } else { "or_else" }, self.responses.len());
+        Error::invalid(format!(
+            "no {kind} at index {index}: the transaction has executed the {len} operations of \
+             {branch}"
+        ))
+    }
+}
+
+impl OpResponse {
+    fn new(op: &Op, txn_store: &Store, response: OpCommandResponse) -> Result<Self> {
+        let store = op.store.as_ref().unwrap_or(txn_store);
+        Ok(match (&op.kind, response) {
+            (OpKind::Put(_) | OpKind::Command(_), OpCommandResponse::Put { revision, prev }) => {
+                Self::Put(PutResponse::new(store, revision, prev))
+            }
+            (OpKind::Get(_), OpCommandResponse::Range { revision, page }) => {
+                let RangeResponse { header, mut kvs, .. } = range_response(store, revision, page);
+                Self::Get(GetResponse { header, kv: kvs.pop() })
+            }
+            (OpKind::Range(_), OpCommandResponse::Range { revision, page }) => {
+                Self::Range(range_response(store, revision, page))
+            }
+            (OpKind::Delete(_), OpCommandResponse::Deleted { revision, count, prev }) => {
+                Self::Delete(DeleteResponse::new(store, revision, count, prev))
+            }
+            (OpKind::Txn(txn), OpCommandResponse::Txn(response)) => {
+                Self::Txn(TxnResponse::new(txn, store, response)?)
+            }
+            (_, other) => return Err(mismatch_error(&other)),
+        })
+    }
+}
+
+/// Returns the error for a response that does not match its operation, which is a bug.
+pub(crate) fn mismatch_error(response: &OpCommandResponse) -> Error {
+    let text = format!("the response does not match the operation: {response:?}");
+    Error::corrupt(text).with_unknown_outcome()
+}

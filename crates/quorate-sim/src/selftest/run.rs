@@ -526,7 +526,17 @@ fn check_watchers_catch_up(
     while has_clients && received.replace(watch_checks.counts()) != received {
         cluster.run_for(settings.election)?;
     }
-    let missing = retry_until_none(cluster, settings, || watch_checks.first_missing(|_| true))?;
+    // A slow consumer can have a backlog of any length, so only the time without events counts.
+    let mut idle_rounds = 0;
+    let missing = loop {
+        let (_, events) = watch_checks.counts();
+        cluster.run_for(settings.heartbeat)?;
+        idle_rounds += u32::from(watch_checks.counts().1 == events);
+        let missing = watch_checks.first_missing(|_| true);
+        if missing.is_none() || idle_rounds == RECOVERY_ELECTIONS {
+            break missing;
+        }
+    };
     watch_checks.set_phase(WatchPhase::RequestProgress);
     let lagging = retry_until_none(cluster, settings, || watch_checks.first_without_progress())?;
     watch_checks.set_phase(WatchPhase::Done);

@@ -35,18 +35,19 @@ macro_rules! guides {
 // The module, its page in `docs/`, and the anchors in it to which other guides link.
 guides! {
     backups "backups";
+    barriers "barriers";
     clients "clients";
     data_model "data-model";
     differences_from_etcd "differences-from-etcd";
     guarantees "guarantees" "damaged-values" "divergence" "founding" "full-disks";
     inspecting "inspecting" "rescue";
+    jobs "jobs";
     kubernetes "kubernetes" "the-service";
     life_of_a_member "life-of-a-member" "healing" "voters-and-standbys";
     locks_and_elections "locks-and-elections" "guarantees-and-their-limits" "sessions";
     metrics "metrics" "log-events";
     operations "operations" "back-up-and-restore" "diverged-members" "full-disk" "lost-quorum"
         "lost-values" "sizing";
-    queues_and_barriers "queues-and-barriers";
     running_a_cluster "running-a-cluster" "certificates";
     semantics "semantics" "watch";
     upgrades "upgrades" "roll-back";

@@ -47,7 +47,10 @@ pub use crate::replication::members::{
 pub use crate::replication::{NodeCounters, NodeIdentity, ReplicaSettings, RetentionPolicy};
 pub use crate::simulated_disk::{disk, rng};
 pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS};
-pub use crate::state_machine::queue::{ClaimTag, EnqueueCommand, TakeCommand, UnclaimCommand};
+pub use crate::state_machine::queue::{
+    ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobKey, JobOutcome, JobPart,
+    JobRecord, NewJob, RetryPolicy, generated_id,
+};
 pub use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
     PutCommand, TxnCommand, TxnCommandResponse,

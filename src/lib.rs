@@ -155,13 +155,11 @@
 //!   [`Election::observe`](election::Election::observe)
 //! - Keep a role across losses, observe it, and stop in order: [`RoleLoop`](role::RoleLoop),
 //!   [`Lock::hold`](lock::Lock::hold)
-//! - Distribute work: [`Store::queue`], [`Store::priority_queue`],
-//!   [`Queue::dequeue`](queue::Queue::dequeue),
-//!   [`Queue::claim`](queue::Queue::claim)
+//! - Distribute jobs: [`Store::queue`], [`Queue::enqueue`](queue::Queue::enqueue),
+//!   [`Queue::work`](queue::Queue::work); find the dead ones: [`Queue::list`](queue::Queue::list)
 //! - Wait for an event: [`Store::barrier`]; start and finish together: [`Store::double_barrier`]
 //!
-//! First read [locks and elections](guides::locks_and_elections) and
-//! [queues and barriers](guides::queues_and_barriers).
+//! First read [locks and elections](guides::locks_and_elections) and [jobs](guides::jobs).
 //! They explain what these calls guarantee after a crash or a pause.
 //!
 //! **Share a store**
@@ -348,7 +346,7 @@ pub mod barrier {
 /// ```no_run
 /// # async fn example(connector: impl quorate::client::Connector) -> quorate::Result<()> {
 /// let store = quorate::client::connect(connector).await?;
-/// let job = store.queue("jobs").dequeue().await?;
+/// store.queue("jobs").enqueue("resize image 7").await?;
 /// store.disconnect().await
 /// # }
 /// ```
@@ -446,19 +444,21 @@ pub mod members {
     pub use crate::membership::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
 }
 
-/// Queues whose items are taken by one consumer each.
+/// Job queues, with delays, retries, time limits and dead letters.
 ///
 /// ```no_run
 /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-/// let queue = store.queue("jobs");
-/// queue.enqueue("resize image 7").wait()?;
-/// println!("{:?}", queue.dequeue().wait()?.value);
-/// # Ok(())
+/// let jobs = store.queue("jobs");
+/// jobs.enqueue("resize image 7").wait()?;
+/// jobs.work(async |job| job.value_str().map(|text| println!("{text}"))).wait()
 /// # }
 /// ```
 pub mod queue {
-    pub use crate::api::{Enqueue, EnqueueResponse, QueueItem};
-    pub use crate::coordination::{Ack, ClaimedItem, PriorityQueue, Queue};
+    pub use crate::api::EnqueueResponse;
+    pub use crate::coordination::{
+        Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Queue, WorkerOptions,
+    };
+    pub use crate::state_machine::queue::JobState;
 }
 
 /// The loop that keeps a role, such as a leadership or a lock.
@@ -512,7 +512,6 @@ pub mod typed {
         Codec, CodecError, Json, Typed, TypedCache, TypedRangeResponse, TypedRead, TypedStore,
         TypedTransaction,
     };
-    pub use crate::coordination::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
 }
 
 /// Watchers, which receive every change of a range, and caches, which keep a copy of it.
@@ -546,8 +545,8 @@ mod pages {
     struct DataModel;
     #[doc = include_str!("../docs/locks-and-elections.md")]
     struct LocksAndElections;
-    #[doc = include_str!("../docs/queues-and-barriers.md")]
-    struct QueuesAndBarriers;
+    #[doc = include_str!("../docs/jobs.md")]
+    struct Jobs;
     #[doc = include_str!("../docs/watch.md")]
     struct Watch;
 }

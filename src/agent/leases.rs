@@ -21,14 +21,13 @@ use bytes::Bytes;
 
 use super::managed_leases::{DueLease, MAX_MANAGED_LEASES, ManagedLeases};
 use super::pending_deletions::PendingDeletions;
-use super::writes::MAX_WAIT;
 use super::{AgentContext, AgentEvent, PendingWrites, RequestId, WriteOwner};
 use crate::backend::Response;
 use crate::error::{Error, ErrorKind};
 use crate::ids::{Index, LeaseId};
 use crate::managed_lease::{
     LeaseOpened, LeaseOpening, LeaseRelease, LeaseReleases, ManagedLease, PendingDeletion,
-    UnclaimedLease, UndeliveredItem, closing_error,
+    UnclaimedLease, closing_error,
 };
 use crate::state_machine::lease::LeaseTerms;
 use crate::state_machine::{Command, CommandResponse, MAX_RENEWALS, Rejection};
@@ -41,8 +40,6 @@ pub enum LeaseWrite {
     Renewals(Vec<u64>),
     /// Deletes a key that has no holder any more. Contains the encoded command.
     Deletion(Bytes),
-    /// Returns an item to its queue (`managed_lease/dequeues.rs`).
-    Return(Box<UndeliveredItem>),
     /// Grants a lease to manage, or renews the existing lease `adopted`.
     Opening { caller: RequestId, requested_at: Instant, adopted: Option<LeaseId>, scope: Bytes },
 }
@@ -78,8 +75,6 @@ pub struct LeaseAgent {
     /// The released leases and the failed deletions that holders have reported.
     pub releases: Arc<LeaseReleases>,
     pub deletions: PendingDeletions,
-    /// The number of pending writes that return items to their queues.
-    returning: usize,
     /// The pending request to end all sessions.
     sessions_end: Option<RequestId>,
 }
@@ -94,7 +89,6 @@ impl LeaseAgent {
             managed: ManagedLeases::new(heartbeat),
             deletions: PendingDeletions::new(&releases),
             releases,
-            returning: 0,
             sessions_end: None,
         }
     }
@@ -191,14 +185,11 @@ impl LeaseAgent {
         self.sessions_end = Some(request_id);
     }
 
-    /// Responds to the request to end all sessions once no key is left to delete or to return.
+    /// Responds to the request to end all sessions once no key is left to delete.
     ///
     /// Without a leader, this cannot happen, so the response is sent at once.
     pub fn respond_if_sessions_ended(&mut self, cx: &mut impl AgentContext, is_leaderless: bool) {
-        let is_done = |_: &mut RequestId| {
-            let has_items = self.returning > 0 || self.releases.dequeues.may_hold_items();
-            is_leaderless || (self.deletions.is_empty() && !has_items)
-        };
+        let is_done = |_: &mut RequestId| is_leaderless || self.deletions.is_empty();
         if let Some(request_id) = self.sessions_end.take_if(is_done) {
             cx.respond(request_id, Response::Done);
         }
@@ -228,7 +219,6 @@ impl LeaseAgent {
         // writes. More renewals can join the same write until there is one.
         if cx.route().is_some() {
             self.write_deletions(cx, writes);
-            self.return_items(cx, writes);
             self.write_renewals(cx, writes);
         }
     }
@@ -252,29 +242,6 @@ impl LeaseAgent {
                 return self.deletions.finish(deletion, false);
             }
         }
-    }
-
-    /// Returns the items that no consumer has received to their queues.
-    fn return_items(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
-        for item in self.releases.dequeues.take_due(cx.now()) {
-            let write = LeaseWrite::Return(Box::new(item.clone()));
-            // The write cannot be repeated after a timeout, so it waits as long as possible.
-            let (payload, deadline) = (item.command().encode(), cx.now().after(MAX_WAIT));
-            match writes.push(cx, WriteOwner::Lease(write), payload, deadline) {
-                Ok(()) => self.returning += 1,
-                Err(_) => self.releases.dequeues.give_back(cx.now(), item),
-            }
-        }
-    }
-
-    fn complete_return(&mut self, now: Instant, item: UndeliveredItem, response: Response) {
-        self.returning = self.returning.checked_sub(1).expect("the write was counted");
-        let result = match response {
-            Response::Applied(response) => Ok(response),
-            Response::Failed(error) => Err(error),
-            other => unreachable!("a write is applied or fails: {other:?}"),
-        };
-        self.releases.dequeues.complete_return(now, item, result);
     }
 
     fn write_renewals(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
@@ -321,7 +288,6 @@ impl LeaseAgent {
                 cx.count(AgentEvent::Deletion);
                 self.deletions.finish(deletion, matches!(response, Response::Applied(_)));
             }
-            LeaseWrite::Return(item) => self.complete_return(cx.now(), *item, response),
             LeaseWrite::Opening { caller, requested_at, adopted, scope } => {
                 self.managed.free_slot();
                 let response = match response {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::mvcc::{IntoBytes, KeyRange, RangeSet};
 use crate::state_machine::lease::LeaseFilter;
+use crate::state_machine::queue::JobCommand;
 use crate::state_machine::txn::{CompareTarget, DeleteCommand, OpCommand, PutCommand, TxnCommand};
 use crate::state_machine::{Command, Restriction};
 
@@ -174,7 +175,6 @@ impl Access {
     }
 
     pub(super) fn check_command(&self, command: &Command) -> Result<()> {
-        let directory = |queue: &Bytes| KeyRange::prefix(queue);
         match command {
             // The state machine checks that the client owns the lease.
             _ if self.client.is_some() && command.released_lease().is_some() => Ok(()),
@@ -186,9 +186,8 @@ impl Access {
             Command::Put(put) => self.check_put(put),
             Command::Delete(DeleteCommand { range, prev }) => self.check_write(range, *prev),
             Command::Txn(txn) => self.check_txn(txn),
-            Command::Enqueue(enqueue) => self.check_write(&directory(&enqueue.queue), false),
-            Command::Take(take) => self.check_write(&directory(&take.queue), true),
-            Command::Unclaim(unclaim) => self.check_write(&directory(&unclaim.queue), true),
+            Command::Job(job) => self.check_job(job),
+            Command::Claim(claim) => self.check_write(&KeyRange::prefix(&claim.queue), true),
             Command::Grant { .. } | Command::Revoke { .. } | Command::Renew { .. } => Ok(()),
             Command::Compact { .. } => self.check_maintenance("compact the store"),
             Command::SetAttributes(_) => self.check_maintenance("write attributes"),
@@ -201,6 +200,11 @@ impl Access {
             | Command::CheckState
             | Command::Continue => Err(self.denied("act as a member")),
         }
+    }
+
+    /// A producer only needs to write the keys of its queue.
+    fn check_job(&self, job: &JobCommand) -> Result<()> {
+        self.check_write(&KeyRange::prefix(&job.queue), job.new_job().is_none())
     }
 
     fn check_put(&self, put: &PutCommand) -> Result<()> {
@@ -217,7 +221,7 @@ impl Access {
             OpCommand::Put(put) => self.check_put(put),
             OpCommand::Delete(DeleteCommand { range, prev }) => self.check_write(range, *prev),
             OpCommand::Txn(txn) => self.check_txn(txn),
-            OpCommand::Enqueue(item) => self.check_write(&KeyRange::prefix(&item.queue), false),
+            OpCommand::Job(job) => self.check_job(job),
         })
     }
 

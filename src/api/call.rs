@@ -9,6 +9,7 @@
 //! Both kinds have the same methods. [`impl_call`] adds them to a builder.
 
 mod background;
+mod lazy;
 mod method_call;
 mod notice;
 mod response;
@@ -21,7 +22,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-pub(crate) use self::background::{on_delivery, on_response};
+pub(crate) use self::background::on_response;
+pub(crate) use self::lazy::LazyCall;
 pub(crate) use self::method_call::{Method, MethodCall, PlainMethod, SubmitContext, Submitted};
 pub use self::notice::Notice;
 pub(crate) use self::response::{FromResponse, PendingResponse, unexpected_response};
@@ -71,8 +73,6 @@ pub struct Call<T> {
     goal: Option<&'static str>,
     /// Returns the end of the timeout error, which tells why the call still waits.
     obstacle: Option<Box<dyn Fn() -> String + Send>>,
-    /// True while a request of this call may have taken effect although no response has arrived.
-    outcome_unknown: Option<Arc<AtomicBool>>,
     state: CallState<T>,
 }
 
@@ -107,7 +107,6 @@ impl<T> Call<T> {
             timeout: None,
             goal: None,
             obstacle: None,
-            outcome_unknown: None,
             state: CallState::New(Box::new(|context| Box::pin(steps(context)))),
         }
     }
@@ -126,13 +125,6 @@ impl<T> Call<T> {
         obstacle: impl Fn() -> String + Send + 'static,
     ) -> Self {
         self.obstacle = Some(Box::new(obstacle));
-        self
-    }
-
-    /// Reports the outcome as unknown if the call ends without a result while `outcome_unknown` is
-    /// true.
-    pub(crate) fn unknown_outcome_while(mut self, outcome_unknown: Arc<AtomicBool>) -> Self {
-        self.outcome_unknown = Some(outcome_unknown);
         self
     }
 
@@ -205,22 +197,13 @@ impl<T> Call<T> {
 
     fn no_result_error(&self) -> Error {
         match (self.timeout, self.goal) {
-            (None, _) => self.mark_outcome(self.store.shutdown_error()),
+            (None, _) => self.store.shutdown_error(),
             (Some(_), Some(goal)) => {
                 let obstacle = self.obstacle.as_ref().map(|obstacle| format!(": {}", obstacle()));
-                self.mark_outcome(timeout_error(&[goal, &obstacle.unwrap_or_default()].concat()))
+                timeout_error(&[goal, &obstacle.unwrap_or_default()].concat())
             }
             // The request may be a write.
             (Some(_), None) => timeout_error("the node responded").with_unknown_outcome(),
-        }
-    }
-
-    fn mark_outcome(&self, error: Error) -> Error {
-        let is_unknown = |flag: &Arc<AtomicBool>| flag.load(Ordering::SeqCst);
-        if self.outcome_unknown.as_ref().is_some_and(is_unknown) {
-            error.with_unknown_outcome()
-        } else {
-            error
         }
     }
 }
@@ -242,11 +225,7 @@ impl<T> Future for Call<T> {
         if let (Poll::Pending, Some(timer)) = (&result, timer)
             && let Poll::Ready(expired) = Pin::new(timer).poll(context)
         {
-            let error = match expired {
-                Ok(_) => this.no_result_error(),
-                Err(error) => this.mark_outcome(error),
-            };
-            result = Poll::Ready(Err(error));
+            result = Poll::Ready(Err(expired.err().unwrap_or_else(|| this.no_result_error())));
         }
         if result.is_ready() {
             this.state = CallState::Ended;
@@ -270,6 +249,11 @@ impl<T> fmt::Debug for Call<T> {
 }
 
 impl CallContext {
+    /// Returns the context for requests that a future makes outside of a [`Call`].
+    pub(crate) fn new(store: Store) -> Self {
+        Self { store, timeout: None, runs_log_io: false }
+    }
+
     /// Makes a request that has its own type, such as a [`Get`](crate::kv::Get).
     pub(crate) async fn run<R: BuiltRequest>(&self, request: R) -> Result<R::Response> {
         let request = match self.timeout {
@@ -354,8 +338,8 @@ pub(crate) fn block_on<T>(
 /// Implements the timeout, the blocking methods and the future of a builder that has a field
 /// `call`.
 macro_rules! impl_call {
-    ($builder:ident -> $response:ty) => {
-        impl $builder {
+    ($builder:ident $(<$param:ident>)? -> $response:ty) => {
+        impl $(<$param>)? $builder $(<$param>)? {
             /// Sets the timeout of the request: see [`Call::timeout`](crate::Call::timeout).
             pub fn timeout(mut self, timeout: ::std::time::Duration) -> Self {
                 self.call.set_timeout(timeout);
@@ -383,7 +367,7 @@ macro_rules! impl_call {
             }
         }
 
-        impl $crate::api::call::BuiltRequest for $builder {
+        impl $(<$param>)? $crate::api::call::BuiltRequest for $builder $(<$param>)? {
             type Response = $response;
 
             fn with_timeout(self, timeout: ::std::time::Duration) -> Self {
@@ -395,7 +379,7 @@ macro_rules! impl_call {
             }
         }
 
-        impl ::std::future::Future for $builder {
+        impl $(<$param>)? ::std::future::Future for $builder $(<$param>)? {
             type Output = crate::Result<$response>;
 
             fn poll(

@@ -1,6 +1,6 @@
 //! Writes that clean up after a call that has failed or was dropped.
 
-use std::task::{Context, Poll, Waker};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -8,7 +8,7 @@ use super::Store;
 use super::call::{CallContext, FromResponse, MethodCall, PlainMethod, on_response};
 use super::kv::encode_command;
 use super::txn::{Compare, Op, Txn, TxnResponse};
-use crate::backend::Request;
+use crate::backend::{Request, Submission, SubmitMode};
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
 use crate::managed_lease::PendingDeletion;
@@ -17,7 +17,7 @@ use crate::state_machine::{Command, CommandResponse};
 /// The deletion of a key that its caller no longer needs.
 ///
 /// Its conditions make it safe to repeat: it never deletes a key that was created again, or that is
-/// attached to another lease. For an entry or a claim, a client therefore needs no access.
+/// attached to another lease. For an entry, a client therefore needs no access.
 #[derive(Clone)]
 pub(crate) struct KeyDeletion {
     store: Store,
@@ -63,21 +63,39 @@ impl KeyDeletion {
         self.store.backend().lease_releases().delete_later(pending);
     }
 
-    /// Submits the deletion without waiting. If it is rejected or fails, the backend retries it.
+    /// Submits the deletion without waiting. If it fails, the backend retries it.
     pub(crate) fn run_in_background(self) {
-        let tracked = TrackedTxn::new(self.txn(), move |result| {
-            if result.is_err() {
-                self.run_later();
-            }
-        });
-        let Ok(mut tracked) = tracked else { return };
-        if let Poll::Ready(result) = tracked.call.poll(&mut Context::from_waker(Waker::noop())) {
-            drop(tracked.finish(result));
-        }
+        // This fails only for an empty key, which cannot exist.
+        let Ok(txn) = self.txn().call.to_command() else { return };
+        self.store.write_in_background(Command::Txn(txn));
     }
 }
 
 impl Store {
+    /// Submits a write that is safe to repeat, without the restriction of this handle.
+    ///
+    /// If the write fails, the backend repeats it until it is applied.
+    pub(crate) fn write_in_background(&self, command: Command) {
+        let request = Request::Write(command.encode());
+        let (submission, receiver) = Submission::new(request, self.limits().request_timeout);
+        let (backend, pending) =
+            (Arc::clone(self.backend()), PendingDeletion { command, key_exists: true });
+        if backend.submit(submission, SubmitMode::Async).is_err() {
+            return backend.lease_releases().delete_later(pending);
+        }
+        on_response(self, receiver.into_future(), move |result| {
+            if !matches!(result, Ok(Ok(_))) {
+                backend.lease_releases().delete_later(pending);
+            }
+        });
+    }
+
+    /// Makes the backend apply a write when no earlier write can take effect any more.
+    pub(crate) fn write_after_pending(&self, command: Command) {
+        let pending = PendingDeletion { command, key_exists: false };
+        self.backend().lease_releases().delete_later(pending);
+    }
+
     /// Fails if the backend has too many deletions to retry.
     ///
     /// Call this before creating a key that may have to be deleted later.

@@ -50,7 +50,7 @@ impl<Q: ReadQuery> Method for Read<Q> {
 impl Store {
     /// Begins a lookup on any backend, and returns the steps that are left.
     ///
-    /// The caller checks the access for reads. On a node, the queues serve [`Lookup::AwaitItem`].
+    /// The caller checks the access for reads.
     pub(crate) async fn look_up(
         &self,
         lookup: Lookup,
@@ -153,7 +153,7 @@ impl Store {
     }
 
     /// Returns whether the handle belongs to a client, which has no state of its own to read.
-    pub(super) fn is_client(&self) -> bool {
+    fn is_client(&self) -> bool {
         self.backend().local().is_none()
     }
 }

@@ -22,7 +22,7 @@
 //!   applied, at most once.
 //! - No builder reads, changes or returns a key that its scope has not translated (`scope.rs`).
 //! - This module has no threads, timers or locks of its own. It works with every
-//!   [`Backend`](crate::backend::Backend). Only `direct_reads.rs` and the queues ask for its kind.
+//!   [`Backend`](crate::backend::Backend). Only `direct_reads.rs` asks for its kind.
 
 mod access;
 mod attributes;
@@ -37,7 +37,6 @@ pub(crate) mod kv;
 pub(crate) mod lease;
 mod maintenance;
 mod members;
-pub(crate) mod queue;
 mod read;
 mod read_completion;
 mod read_query;
@@ -78,12 +77,11 @@ pub(crate) use lease::{keep_alive, leases, revoke};
 pub use maintenance::{Compact, HashRead};
 use maintenance::{CompactMethod, HashMethod};
 pub use members::{MemberWatcher, Members};
-pub use queue::{Enqueue, EnqueueResponse, QueueItem};
 use read::GetQuery;
 pub use read::{Get, RangeRead};
 pub use response::{
-    CompactResponse, DeleteResponse, GetResponse, GrantResponse, HashResponse, Header,
-    KeepAliveResponse, LeasesResponse, PutResponse, RangeResponse, RevokeResponse,
+    CompactResponse, DeleteResponse, EnqueueResponse, GetResponse, GrantResponse, HashResponse,
+    Header, KeepAliveResponse, LeasesResponse, PutResponse, RangeResponse, RevokeResponse,
     TimeToLiveResponse,
 };
 pub(crate) use scope::Scope;

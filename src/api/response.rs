@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::api::Store;
 use crate::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
 use crate::mvcc::KeyValue;
+use crate::state_machine::queue::{JobOutcome, generated_id};
 
 /// The member that has responded, and the revision and term of its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +106,31 @@ impl DeleteResponse {
     ) -> Self {
         let prev_kvs = store.scope().strip_kvs(prev);
         Self { header: Header::new(store, revision), deleted, prev_kvs }
+    }
+}
+
+/// The response to an [`Enqueue`](crate::queue::Enqueue).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EnqueueResponse {
+    /// The member that has responded. The revision is that of the job, or the current one if the
+    /// job is a duplicate.
+    pub header: Header,
+    /// The id of the job, which was either chosen or generated.
+    pub id: String,
+    /// Whether the id was in use, so that no job was added.
+    pub is_duplicate: bool,
+}
+
+impl EnqueueResponse {
+    /// `id` is that of the command, which is empty if the cluster generates one.
+    pub(crate) fn new(store: &Store, id: &[u8], outcome: JobOutcome) -> Self {
+        let JobOutcome { revision, position, has_changed } = outcome;
+        let id = match id {
+            [] => generated_id(revision, position),
+            chosen => String::from_utf8_lossy(chosen).into_owned(),
+        };
+        Self { header: Header::new(store, revision), id, is_duplicate: !has_changed }
     }
 }
 

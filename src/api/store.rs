@@ -320,9 +320,8 @@ impl Store {
     /// Ends the sessions of a [client](crate::client), and closes it for all its handles.
     ///
     /// Call this before the process exits, so that other clients can acquire its locks at once.
-    /// New requests fail with [`is_closed`](Error::is_closed). The call waits for pending writes,
-    /// for the revocations, and for the return of the items of dropped dequeues. Dropping the last
-    /// handle does the same in the background.
+    /// New requests fail with [`is_closed`](Error::is_closed). The call waits for pending writes
+    /// and for the revocations. Dropping the last handle does the same in the background.
     ///
     /// # Errors
     ///

@@ -98,6 +98,12 @@ impl Store {
         self.backend.system_time(at)
     }
 
+    /// Returns a number that no pending request of this backend has.
+    pub(crate) fn unique_tag(&self) -> u32 {
+        let number = self.backend.lease_releases().unique_number(self.info().revision.get());
+        u32::try_from(number % (1 << 32)).expect("the remainder has 32 bits")
+    }
+
     /// Returns a new name: the member or the client, "-" and a number, both hexadecimal.
     ///
     /// Only the id of a client begins with 0. After a restart, the numbers start again at the

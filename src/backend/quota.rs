@@ -12,8 +12,8 @@
 //!
 //! | write | limit of the live data |
 //! |---|---|
-//! | adds nothing | none |
-//! | a lease, a lock or a claim, which a client may need before it can delete | an eighth more |
+//! | adds nothing, or only changes the state of a job | none |
+//! | a lease or a lock, which a client may need before it can delete; a long reason | an eighth more |
 //! | replaces or deletes at least as much as it adds | a sixteenth more |
 //! | any other | the quota |
 //!
@@ -23,7 +23,9 @@
 use super::Limits;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValue, MvccReader};
-use crate::state_machine::queue::{EnqueueCommand, TakeCommand};
+use crate::state_machine::queue::{
+    JobChange, JobCommand, JobKey, JobPart, JobState, SHORT_REASON_BYTES,
+};
 use crate::state_machine::{Command, txn};
 use crate::vec_map::VecSet;
 
@@ -31,7 +33,7 @@ use crate::vec_map::VecSet;
 const VERSION_BYTES: usize = 256;
 const LEASE_BYTES: usize = 64;
 
-/// The most that a write may add if it uses the reserve of leases, locks and claims.
+/// The most that a write may add if it uses the reserve of leases, locks and failures.
 const MAX_RESERVE_BYTES: usize = 16 << 10;
 
 /// The number of keys of a deleted range that count as freed.
@@ -77,10 +79,7 @@ fn added_bytes(reader: &MvccReader, command: &Command) -> usize {
     match command {
         Command::Put(put) => put_bytes(reader, put),
         Command::Txn(txn) => txn_bytes(reader, txn),
-        Command::Enqueue(enqueue) => enqueue_bytes(enqueue),
-        Command::Take(TakeCommand { queue, claim: Some(claim), .. }) => {
-            VERSION_BYTES + queue.len() + claim.id.len()
-        }
+        Command::Job(job) => job_bytes(job),
         Command::Grant { .. } => LEASE_BYTES,
         _ => 0,
     }
@@ -104,8 +103,14 @@ fn put_bytes(reader: &MvccReader, put: &txn::PutCommand) -> usize {
     VERSION_BYTES + put.key.len() + value
 }
 
-fn enqueue_bytes(enqueue: &EnqueueCommand) -> usize {
-    VERSION_BYTES + enqueue.queue.len() + enqueue.value.len()
+/// A transition replaces one record with another one, so consumers can drain a full store.
+fn job_bytes(command: &JobCommand) -> usize {
+    let key_bytes = |id: &[u8]| VERSION_BYTES + command.queue.len() + id.len();
+    match &command.change {
+        JobChange::Enqueue(job) => 2 * key_bytes(&job.id) + job.value.len(),
+        JobChange::Fail { reason, .. } => reason.len().saturating_sub(SHORT_REASON_BYTES),
+        _ => 0,
+    }
 }
 
 fn current(reader: &MvccReader, key: &[u8]) -> Option<KeyValue> {
@@ -133,6 +138,14 @@ fn put_growth(reader: &MvccReader, put: &txn::PutCommand) -> i128 {
     put_bytes(reader, put) as i128 - replaced as i128
 }
 
+fn job_growth(reader: &MvccReader, command: &JobCommand) -> i128 {
+    let JobChange::Ack(claim) = &command.change else { return job_bytes(command) as i128 };
+    let job = JobKey { queue: &command.queue, id: &claim.id };
+    let freed = [JobPart::Value, JobPart::State(JobState::Claimed)]
+        .map(|part| current(reader, &job.of(part)).as_ref().map_or(0, version_bytes));
+    -(freed.iter().sum::<usize>() as i128)
+}
+
 /// Returns by how many bytes the live data grows at most.
 ///
 /// Deletions can overlap, so `freed` collects the keys that are counted already.
@@ -145,7 +158,7 @@ fn branch_growth(reader: &MvccReader, ops: &[txn::OpCommand], freed: &mut VecSet
             }
             txn::OpCommand::Txn(txn) => branch_growth(reader, &txn.success, freed)
                 .max(branch_growth(reader, &txn.failure, freed)),
-            txn::OpCommand::Enqueue(enqueue) => enqueue_bytes(enqueue) as i128,
+            txn::OpCommand::Job(job) => job_growth(reader, job),
             txn::OpCommand::Delete(delete) => {
                 let first =
                     reader.pin(None).and_then(|at| at.chunk(&delete.range, None, MAX_FREED_KEYS));
@@ -166,7 +179,7 @@ fn branch_bytes(reader: &MvccReader, ops: &[txn::OpCommand]) -> usize {
     let op_bytes = |op: &txn::OpCommand| match op {
         txn::OpCommand::Put(put) => put_bytes(reader, put),
         txn::OpCommand::Txn(txn) => txn_bytes(reader, txn),
-        txn::OpCommand::Enqueue(enqueue) => enqueue_bytes(enqueue),
+        txn::OpCommand::Job(job) => job_bytes(job),
         txn::OpCommand::Range(_) | txn::OpCommand::Delete(_) => 0,
     };
     ops.iter().map(op_bytes).sum()

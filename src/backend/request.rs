@@ -101,6 +101,8 @@ pub enum Lookup {
     /// pinned history, which the caller hashes on its own thread.
     Hash(Option<Revision>),
     MemberNames,
+    /// Returns the time of the lease clock, as the member estimates it.
+    Clock,
 
     // On a node, the caller's task runs the following lookups: see `Store::look_up`.
     /// Runs a read-only transaction.
@@ -118,8 +120,8 @@ pub enum Lookup {
     AwaitRevision(Revision),
     /// Waits until the key no longer exists with this identity.
     AwaitKeyGone(KeyIdentity),
-    /// Waits until it is this consumer's turn to take an item from the queue in a directory.
-    AwaitItem(Bytes),
+    /// Waits until the queue in a directory has a ready job for this consumer.
+    AwaitJob(Bytes),
 }
 
 impl_encode!(enum Lookup {
@@ -132,13 +134,14 @@ impl_encode!(enum Lookup {
     7: MemberNames,
     8: AwaitRevision(revision),
     9: AwaitKeyGone(key),
-    10: AwaitItem(queue),
+    10: AwaitJob(queue),
+    11: Clock,
 });
 
 impl Lookup {
     /// Returns whether the lookup waits for other callers, without a timeout.
     pub fn waits(&self) -> bool {
-        matches!(self, Self::AwaitRevision(_) | Self::AwaitKeyGone(_) | Self::AwaitItem(_))
+        matches!(self, Self::AwaitRevision(_) | Self::AwaitKeyGone(_) | Self::AwaitJob(_))
     }
 
     pub fn encode(&self) -> Bytes {
@@ -173,8 +176,8 @@ pub enum Response {
     Chunk(ChunkPage),
     Hash(KeyHash),
     MemberNames(VecMap<NodeId, String>),
-    /// The key of an item that was available.
-    Item(Bytes),
+    /// In milliseconds.
+    Clock(u64),
 }
 
 impl Response {

@@ -4,7 +4,7 @@
 //!   wait_queue                            a key for each holder and each waiting caller
 //!   lock, rwlock, semaphore, election     wait queues with different rules
 //!   barrier                               a key, or a wait queue that all participants enter
-//!   queue                                 items that each go to one consumer
+//!   queue                                 jobs that each go to one worker
 //!   role                                  the loop that acquires again after every loss
 //! ```
 //!
@@ -30,9 +30,7 @@ pub use barrier::{Barrier, BarrierGuard, DoubleBarrier};
 pub use election::{Election, Leader, Leadership, Observed, Observer};
 pub use guard::LockGuard;
 pub use lock::Lock;
-pub use queue::{Ack, ClaimedItem, PriorityQueue, Queue};
-#[cfg(feature = "serde")]
-pub use queue::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
+pub use queue::{Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Queue, WorkerOptions};
 pub use role::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 pub use rwlock::RwLock;
 pub use semaphore::Semaphore;
@@ -45,20 +43,10 @@ use crate::api::{IntoBytes, Store};
 
 /// Locks, elections, barriers and queues.
 impl Store {
-    /// Returns a queue whose items are consumed in order, each by one consumer.
-    ///
-    /// See [`Queue`].
+    /// Returns a queue of jobs whose values are bytes: see [`Queue`].
     #[must_use]
     pub fn queue(&self, name: impl IntoBytes) -> Queue {
-        Queue::new(self, &name.into_bytes())
-    }
-
-    /// Returns a queue whose items are consumed by priority, the lowest number first.
-    ///
-    /// See [`PriorityQueue`].
-    #[must_use]
-    pub fn priority_queue(&self, name: impl IntoBytes) -> PriorityQueue {
-        PriorityQueue::new(self, &name.into_bytes())
+        Queue::new(self, name.into_bytes())
     }
 
     /// Returns a lock that has one holder at a time: see [`Lock`].

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::entry::ConfStep;
 use crate::mvcc::KeyRange;
 use crate::replication::consensus::stopped::conf_steps;
-use crate::state_machine::queue::EnqueueCommand;
+use crate::state_machine::queue::{JobChange, JobCommand};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, OpCommand, PutCommand, TxnCommand,
 };
@@ -36,14 +36,10 @@ pub(super) fn command(command: &Command) -> String {
         Command::Put(it) => put(it),
         Command::Delete(it) => format!("delete {}", range(&it.range)),
         Command::Txn(it) => txn(it, MAX_LEVELS),
-        Command::Enqueue(it) => enqueue(it),
-        Command::Take(it) => match &it.claim {
-            Some(claim) => {
-                format!("claim an item of {} with lease {}", quote(&it.queue), claim.lease)
-            }
-            None => format!("dequeue from {}", quote(&it.queue)),
-        },
-        Command::Unclaim(it) => format!("release a claim in {}", quote(&it.queue)),
+        Command::Job(it) => job(it),
+        Command::Claim(it) => {
+            format!("claim a job of {} with lease {}", quote(&it.queue), it.lease)
+        }
         Command::Compact { revision } => format!("compact at revision {revision}"),
         Command::Announce(it) if it.candidacy.is_closing => "announce a close".to_owned(),
         Command::Announce(it) => format!("announce a start of version {}", quote(&it.version)),
@@ -103,8 +99,19 @@ fn put(put: &PutCommand) -> String {
     }
 }
 
-fn enqueue(it: &EnqueueCommand) -> String {
-    format!("enqueue {} in {}", size(&it.value), quote(&it.queue))
+fn job(command: &JobCommand) -> String {
+    let action = match &command.change {
+        JobChange::Enqueue(job) => format!("enqueue {}", size(&job.value)),
+        JobChange::Ack(claim) => format!("acknowledge job {}", quote(&claim.id)),
+        JobChange::Fail { claim, .. } => format!("fail job {}", quote(&claim.id)),
+        JobChange::Extend { claim, .. } => format!("extend the claim of job {}", quote(&claim.id)),
+        JobChange::Release { claim, .. } => format!("release job {}", quote(&claim.id)),
+        JobChange::Unclaim { lease, .. } => format!("release a job of lease {lease}"),
+        JobChange::Cancel { id } => format!("cancel job {}", quote(id)),
+        JobChange::Retry { id } => format!("retry job {}", quote(id)),
+        JobChange::Clear => "delete jobs".to_owned(),
+    };
+    format!("{action} in {}", quote(&command.queue))
 }
 
 fn txn(command: &TxnCommand, levels: usize) -> String {
@@ -114,7 +121,7 @@ fn txn(command: &TxnCommand, levels: usize) -> String {
         OpCommand::Delete(it) => format!("delete {}", range(&it.range)),
         OpCommand::Txn(it) if levels > 0 => format!("({})", txn(it, levels - 1)),
         OpCommand::Txn(_) => "a nested transaction".to_owned(),
-        OpCommand::Enqueue(it) => enqueue(it),
+        OpCommand::Job(it) => job(it),
     };
     let parts = [
         ("if", list(command.compares.iter().map(condition))),

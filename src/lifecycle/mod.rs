@@ -57,6 +57,7 @@ use crate::replication::{
     StoredLog, successor,
 };
 use crate::state_machine::lease::LeaseFilter;
+use crate::state_machine::queue::JobIndex;
 use crate::state_machine::{MachineLimits, StateMachine};
 use crate::time::Instant;
 use crate::watch_hub::WatchHub;
@@ -262,7 +263,8 @@ impl NodeCore {
             return cx.now;
         }
         let next = self.timekeeper.next_tick.min(cx.deadlines.earliest());
-        let tick = self.stage.replica().and_then(|it| it.lease_clock.next_due(machine.leases()));
+        let tick =
+            self.stage.replica().and_then(|it| it.lease_clock.next_due(&machine.tick_demand()));
         [tick, leases.managed.next_due()].into_iter().flatten().fold(next, Instant::min)
     }
 
@@ -414,6 +416,17 @@ impl NodeCore {
             granted_ttl: Duration::from_millis(lease.ttl),
             remaining_ttl: Duration::from_millis(leases.remaining(lease).saturating_sub(elapsed)),
         })
+    }
+
+    /// Returns the time of the lease clock, with the time since the last tick.
+    pub fn estimate_clock(&self) -> u64 {
+        let now = self.node.cx.now;
+        let elapsed = self.stage.replica().map_or(0, |it| it.lease_clock.millis_since_applied(now));
+        self.node.machine.leases().clock().now + elapsed
+    }
+
+    pub fn jobs_mut(&mut self) -> &mut JobIndex {
+        self.node.machine.jobs_mut()
     }
 
     /// Puts a key on this member only, as a bug would.

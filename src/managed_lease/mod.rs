@@ -31,13 +31,8 @@ use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::time::Instant;
 use crate::waker_set::WakerSet;
 
-mod dequeues;
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub use self::dequeues::RETURN_DELAY;
-pub use self::dequeues::{DequeueId, Dequeues, ItemWait, UndeliveredItem};
 
 /// Returns how long before the end of the TTL a holder stops relying on its lease.
 ///
@@ -124,7 +119,7 @@ pub struct ManagedLease {
     pub releases: Arc<LeaseReleases>,
 }
 
-/// The reports of callers to their node: released leases, keys to delete and items to return.
+/// The reports of callers to their node: released leases, and keys to delete.
 ///
 /// A released lease may be reported twice.
 #[derive(Debug, Default)]
@@ -145,7 +140,6 @@ pub struct LeaseReleases {
     pending_bytes: AtomicUsize,
     /// The last result of [`unique_number`](Self::unique_number).
     last_number: AtomicU64,
-    pub dequeues: Arc<Dequeues>,
 }
 
 /// The maximum number of pending deletions. At the limit, calls that could add another one fail.
@@ -187,7 +181,6 @@ impl LeaseReleases {
     /// Records that the node is closing. It manages no leases from now on.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
-        self.dequeues.close();
     }
 
     pub fn is_closed(&self) -> bool {

@@ -172,7 +172,7 @@ pub use self::view::{MvccView, ReadError};
 use self::write::SuspendedTxn;
 pub use self::write::WriteTxn;
 
-use crate::ids::{LeaseId, Revision};
+use crate::ids::Revision;
 
 /// The revision of a new, empty store.
 const INITIAL_REVISION: Revision = Revision::new(1);
@@ -367,15 +367,20 @@ impl Mvcc {
         self.oldest_within(readable.saturating_add(bytes))
     }
 
-    /// Returns the live keys that have a lease, each with its lease id.
-    pub fn leased_keys(&self) -> Vec<(Vec<u8>, LeaseId)> {
+    /// Calls `visit` with each live key that `is_wanted` selects, in no particular order.
+    pub fn for_each_live(
+        &self,
+        is_wanted: impl Fn(&Record) -> bool,
+        mut visit: impl FnMut(KeyValue),
+    ) {
         // Search the history, because its records are next to each other in memory.
         let history = self.index.history.read();
-        let leased = history.iter_from(Position::default()).filter(|record| {
-            record.lease() != LeaseId::new(0)
-                && self.index.newest(record.key()).is_some_and(|newest| newest.ptr_eq(record))
-        });
-        leased.map(|record| (record.key().to_vec(), record.lease())).collect()
+        for record in history.iter_from(Position::default()).filter(|record| is_wanted(record)) {
+            let is_newest = self.index.newest(record.key()).is_some_and(|it| it.ptr_eq(record));
+            if is_newest && !record.is_tombstone() {
+                visit(KeyValue::new(record.clone()));
+            }
+        }
     }
 
     /// Pins the current history, for a state snapshot or a hash.

@@ -103,6 +103,11 @@ impl<'a> WriteTxn<'a> {
         self.mvcc.revision
     }
 
+    /// Returns the revision that the changes of this transaction have.
+    pub fn change_revision(&self) -> Revision {
+        self.main
+    }
+
     /// Returns a view of the state that includes the changes of this transaction.
     pub fn view(&self) -> MvccView<'_> {
         self.mvcc.view()

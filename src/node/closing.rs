@@ -89,11 +89,6 @@ impl NodeShared {
         };
         let Some(threads) = open_threads.as_mut() else { return Ok(()) };
         let (cluster, member) = (self.ids.cluster(), &*self.name);
-        if !self.is_closing.load(Ordering::Acquire)
-            && self.lease_releases().dequeues.may_hold_items()
-        {
-            tracing::warn!(%cluster, member, "the node ends with undelivered items of queues");
-        }
         self.signal_shutdown();
         let joined = threads.join(left());
         let closed = self.log.close(left());

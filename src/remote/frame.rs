@@ -188,7 +188,7 @@ impl Encode for Response {
             Self::Chunk(page) => put(8, page, out),
             Self::Hash(hash) => put(9, hash, out),
             Self::MemberNames(names) => put(10, names, out),
-            Self::Item(key) => put(11, key, out),
+            Self::Clock(now) => put(11, now, out),
             Self::Lease(_)
             | Self::Opened(_)
             | Self::Pinned(_)
@@ -214,7 +214,7 @@ impl Encode for Response {
             8 => Encode::decode_from(reader, what).map(Self::Chunk),
             9 => Encode::decode_from(reader, what).map(Self::Hash),
             10 => Encode::decode_from(reader, what).map(Self::MemberNames),
-            11 => Encode::decode_from(reader, what).map(Self::Item),
+            11 => Encode::decode_from(reader, what).map(Self::Clock),
             _ => Err(Malformed { what }),
         }
     }

@@ -67,7 +67,7 @@ impl ClientResponses {
             CommandResponse::Put { .. }
                 | CommandResponse::Deleted { .. }
                 | CommandResponse::Txn(_)
-                | CommandResponse::Taken { item: Some(_), .. }
+                | CommandResponse::Claimed { job: Some(_), .. }
         );
         let size = (write.returns_data && has_data).then(|| response.data_bytes());
         let Some(size) = size.filter(|size| *size <= MAX_RESPONSE_BYTES) else { return 0 };

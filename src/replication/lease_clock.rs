@@ -1,4 +1,4 @@
-//! The leader's part of the replicated lease clock, which decides when leases expire.
+//! The leader's part of the replicated lease clock, by which leases expire and jobs become due.
 //!
 //! Only the leader advances the clock, by ticks that it appends to its own log. A tick contains the
 //! time since the previous tick, as measured by the leader's own clock. Ticks from other members
@@ -25,15 +25,15 @@
 //! Invariants:
 //! * A leader proposes ticks only after it has applied all entries from before its term. Otherwise
 //!   it would count the time of an unapplied tick again.
-//! * If a leader that proposes ticks grants or renews a lease, the batch of entries starts with a
-//!   tick.
-//! * Without leases, no periodic ticks are proposed.
+//! * If a leader that proposes ticks proposes a command that reads the clock, the batch of entries
+//!   starts with a tick.
+//! * Without leases and without deadlines of jobs, no periodic ticks are proposed.
 //! * A periodic tick is proposed only when no other tick is in flight.
 
 use std::time::Duration;
 
 use crate::ids::Term;
-use crate::state_machine::lease::LeaseTable;
+use crate::state_machine::TickDemand;
 use crate::time::Instant;
 
 /// The interval of periodic ticks, in election timeouts.
@@ -92,45 +92,45 @@ impl LeaseTicker {
     }
 
     /// Starts the ticks of a leader that has applied everything from before its term.
-    pub fn start(&mut self, term: Term, leases: &LeaseTable) {
+    pub fn start(&mut self, term: Term, demand: &TickDemand) {
         if self.leader_clock.is_none() {
-            let (clock, at) = (leases.clock(), self.applied_at);
+            let (clock, at) = (demand.clock.now, self.applied_at);
             self.leader_clock = Some(LeaderClock { term, clock, at, in_flight: 0 });
         }
     }
 
     /// Returns the milliseconds of the tick to propose before a batch of entries.
     ///
-    /// `None` if no tick is due and the batch neither grants nor renews a lease, or if this member
+    /// `None` if no tick is due and the batch does not read the clock, or if this member
     /// may not propose ticks.
     pub fn advance_for_batch(
         &self,
         now: Instant,
-        leases: &LeaseTable,
-        starts_lease_ttl: bool,
+        demand: &TickDemand,
+        reads_clock: bool,
     ) -> Option<u64> {
         let leader_clock = self.leader_clock?;
-        if !starts_lease_ttl && self.next_due(leases).is_none_or(|due| now < due) {
+        if !reads_clock && self.next_due(demand).is_none_or(|due| now < due) {
             return None;
         }
         Some(millis(now.since(leader_clock.at).min(self.max_advance())))
     }
 
     /// Returns when the next periodic tick is due, if nothing changes before.
-    pub fn next_due(&self, leases: &LeaseTable) -> Option<Instant> {
+    pub fn next_due(&self, demand: &TickDemand) -> Option<Instant> {
         let leader_clock = self
             .leader_clock
-            .filter(|leader_clock| leader_clock.in_flight == 0 && !leases.is_empty())?;
-        let at = if leases.last_tick_term() < leader_clock.term {
-            // The first tick of a term is due at once: it starts the TTL of the leases that were
-            // granted or renewed in this term before it.
-            leader_clock.at
-        } else {
+            .filter(|leader_clock| leader_clock.in_flight == 0 && demand.is_running)?;
+        let at = if demand.clock.is_current(leader_clock.term) {
             let periodic = leader_clock.at.after(self.election * TICK_INTERVAL);
-            leases.next_expiry().map_or(periodic, |due| {
+            demand.next_due.map_or(periodic, |due| {
                 let remaining = Duration::from_millis(due.saturating_sub(leader_clock.clock));
                 leader_clock.at.after(remaining).min(periodic)
             })
+        } else {
+            // The first tick of a term is due at once: it starts the TTL of the leases that were
+            // granted or renewed in this term before it.
+            leader_clock.at
         };
         Some(at.max(self.retry_at))
     }

@@ -37,8 +37,8 @@ pub struct Proposals {
 #[derive(Debug, Default)]
 pub struct ForwardedWrites {
     pub payloads: Vec<Bytes>,
-    /// Whether one of them grants or renews a lease.
-    starts_lease_ttl: bool,
+    /// Whether one of them reads the lease clock.
+    reads_clock: bool,
 }
 
 /// Forwards or proposes writes.
@@ -63,7 +63,7 @@ impl<'a> WriteHandler<'a> {
     pub fn start_lease_clock(&mut self) {
         let Self { cx, machine, .. } = self;
         if cx.is_leader() && cx.is_open && machine.applied().1 == cx.role.term {
-            self.lease_clock.start(cx.role.term, machine.leases());
+            self.lease_clock.start(cx.role.term, &machine.tick_demand());
         }
     }
 
@@ -87,7 +87,7 @@ impl<'a> WriteHandler<'a> {
                 // member that forwarded the write then fails it.
                 Some((_, command)) if !room.allows(&command, self.machine) => {}
                 Some((_, command)) => {
-                    self.proposals.forwarded.starts_lease_ttl |= command.starts_lease_ttl();
+                    self.proposals.forwarded.reads_clock |= command.reads_clock();
                     self.proposals.forwarded.payloads.push(payload);
                 }
                 None => self.cx.counters.dropped.malformed += 1,
@@ -154,13 +154,12 @@ impl<'a> WriteHandler<'a> {
     /// Proposes the next batch of own and forwarded writes. Returns false if there are no more.
     fn propose_batch(&mut self) -> bool {
         let own = self.next_batch(MAX_PROPOSAL_BYTES);
-        let ForwardedWrites { payloads: mut batch, starts_lease_ttl } =
+        let ForwardedWrites { payloads: mut batch, reads_clock } =
             std::mem::take(&mut self.proposals.forwarded);
-        let starts_lease_ttl = starts_lease_ttl
-            || own.iter().any(|payload| Command::encoded_starts_lease_ttl(payload));
+        let reads_clock = reads_clock || own.iter().any(Command::encoded_reads_clock);
         batch.extend(own);
-        let leases = self.machine.leases();
-        let advance = self.lease_clock.advance_for_batch(self.cx.now, leases, starts_lease_ttl);
+        let demand = &self.machine.tick_demand();
+        let advance = self.lease_clock.advance_for_batch(self.cx.now, demand, reads_clock);
         if let Some(advance) = advance {
             batch.insert(0, self.cx.encode_once(&Command::Tick { advance }));
         }

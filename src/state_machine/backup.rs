@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::attributes::MAX_ATTRIBUTES_BYTES;
+use super::clock::{LeaseClock, MAX_CLOCK_MS};
 use super::lease::{Lease, LeaseTable, MAX_TTL_MS};
 use super::state_snapshot::encode_head;
 use super::{
@@ -43,6 +44,10 @@ pub struct BackupHead {
     pub revision: Revision,
     /// The oldest readable revision, if anything was compacted. It is at most `revision`.
     pub compacted: Option<Revision>,
+    /// The time of the replicated clock, in whole milliseconds up to 2^62.
+    ///
+    /// The deadlines in the keys of [queues](crate::queue) refer to this clock.
+    pub clock: Duration,
     /// The leases by their ids, none of which is 0.
     pub leases: BTreeMap<LeaseId, BackupLease>,
     /// The keys and values of the [attributes](crate::Store::attributes), within their limits.
@@ -52,8 +57,8 @@ pub struct BackupHead {
 impl BackupHead {
     /// Returns the head of a store at `revision`, without a compaction, leases or attributes.
     pub fn new(revision: Revision) -> Self {
-        let (applied, leases, attributes) = Default::default();
-        Self { applied, revision, compacted: None, leases, attributes }
+        let (applied, clock, leases, attributes) = Default::default();
+        Self { applied, revision, compacted: None, clock, leases, attributes }
     }
 
     pub(super) fn of_state(
@@ -68,7 +73,8 @@ impl BackupHead {
         };
         let leases = state.leases.iter().map(|(id, lease)| (id, convert(lease))).collect();
         let attributes = state.attributes.list(&KeyRange::all()).into_iter().collect();
-        Self { applied: state.metadata.index, revision, compacted, leases, attributes }
+        let clock = Duration::from_millis(state.leases.clock().now);
+        Self { applied: state.metadata.index, revision, compacted, clock, leases, attributes }
     }
 
     /// Returns the log position and the head of a state snapshot without members.
@@ -78,8 +84,14 @@ impl BackupHead {
         let (index, term) = (self.applied, Term::new(1));
         let metadata = SnapshotMetadata { index, term, ..SnapshotMetadata::default() };
         let mut state = StateMachine::new(Genesis { format, metadata, ..Genesis::default() }).state;
-        let leases = self.leases.iter().map(|(id, lease)| Ok((*id, lease.to_lease(*id, index)?)));
-        state.leases = LeaseTable::restore(0, term, leases.collect::<Result<Vec<_>>>()?);
+        let now = u64::try_from(self.clock.as_millis()).ok().filter(|now| *now <= MAX_CLOCK_MS);
+        let now = now.ok_or_else(|| {
+            let clock = self.clock.as_millis();
+            Error::invalid(format!("the clock is too high: {clock} ms (limit {MAX_CLOCK_MS})"))
+        })?;
+        let clock = LeaseClock { now, last_tick_term: term };
+        let leases = self.leases.iter().map(|(id, it)| Ok((*id, it.to_lease(*id, index, now)?)));
+        state.leases = LeaseTable::restore(clock, leases.collect::<Result<Vec<_>>>()?);
         state.attributes = self.attribute_table()?;
         let head = encode_head(&state, self.revision, self.compacted);
         Ok((state.metadata, head))
@@ -128,7 +140,7 @@ pub struct BackupLease {
 }
 
 impl BackupLease {
-    fn to_lease(&self, id: LeaseId, granted_at: Index) -> Result<Lease> {
+    fn to_lease(&self, id: LeaseId, granted_at: Index, now: u64) -> Result<Lease> {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (ttl, remaining) = (millis(self.ttl), millis(self.remaining));
         if id.get() == 0 || !(1..=MAX_TTL_MS).contains(&ttl) || remaining > ttl {
@@ -137,7 +149,7 @@ impl BackupLease {
                  {MAX_TTL_MS} ms that is at least the remaining time"
             )));
         }
-        Ok(Lease::new(ttl, granted_at, Some(remaining), &self.scope))
+        Ok(Lease::new(ttl, granted_at, Some(now + remaining), &self.scope))
     }
 }
 

@@ -20,7 +20,7 @@ use super::attributes::{AttributeChanges, check_attribute_changes};
 use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
 use super::member::{Announcement, MemberChange, MemberRejection};
-use super::queue::{EnqueueCommand, TakeCommand, UnclaimCommand};
+use super::queue::{ClaimCommand, JobCommand};
 use super::restriction::Restriction;
 use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, MAX_DEPTH, MAX_ITEMS,
@@ -41,12 +41,8 @@ pub enum Command {
     Put(PutCommand),
     Delete(DeleteCommand),
     Txn(TxnCommand),
-    /// Adds an item to a queue.
-    Enqueue(EnqueueCommand),
-    /// Takes the first item of a queue.
-    Take(TakeCommand),
-    /// Deletes the claim on an item of a queue.
-    Unclaim(UnclaimCommand),
+    Job(JobCommand),
+    Claim(ClaimCommand),
     /// Discards the versions that were overwritten or deleted at or before a revision.
     Compact {
         revision: Revision,
@@ -119,9 +115,8 @@ impl_encode!(enum Command {
     1: Put(put),
     2: Delete(delete),
     3: Txn(txn),
-    4: Enqueue(enqueue),
-    5: Take(take),
-    6: Unclaim(unclaim),
+    4: Job(job),
+    5: Claim(claim),
     7: Compact { revision },
     8: Announce(announcement),
     9: Grant { lease, ttl, scope },
@@ -140,8 +135,8 @@ impl_encode!(enum Command {
 const PUT_TAG: u8 = 1;
 const DELETE_TAG: u8 = 2;
 const TXN_TAG: u8 = 3;
-const TAKE_TAG: u8 = 5;
-const UNCLAIM_TAG: u8 = 6;
+const JOB_TAG: u8 = 4;
+const CLAIM_TAG: u8 = 5;
 const GRANT_TAG: u8 = 9;
 const REVOKE_TAG: u8 = 10;
 const RENEW_TAG: u8 = 11;
@@ -171,13 +166,13 @@ impl Command {
     /// Rebuilds the response to this command from the part of it that was recorded (`dedup.rs`).
     ///
     /// Returns `None` if the response contains data that is not recorded: previous key-value pairs,
-    /// read results, items of queues, and the number of keys that a transaction deleted.
+    /// read results, claimed jobs, and the number of keys that a transaction deleted.
     pub fn rebuild_response(&self, recorded: CommandResponse) -> Option<CommandResponse> {
         match (self, recorded) {
             (_, recorded @ (CommandResponse::Rejected(_) | CommandResponse::Superseded)) => {
                 Some(recorded)
             }
-            (Self::Take(_), recorded @ CommandResponse::Taken { .. })
+            (Self::Claim(_), recorded @ CommandResponse::Claimed { .. })
             | (Self::Delete(_), recorded @ CommandResponse::Deleted { count: 0, .. }) => {
                 Some(recorded)
             }
@@ -194,8 +189,8 @@ impl Command {
         match self {
             Self::Put(put) => put.prev,
             Self::Delete(delete) => delete.prev,
-            Self::Txn(txn) => !txn.success.iter().chain(&txn.failure).all(OpCommand::is_plain_put),
-            Self::Take(_) => true,
+            Self::Txn(txn) => !txn.success.iter().chain(&txn.failure).all(OpCommand::is_plain),
+            Self::Claim(_) => true,
             _ => false,
         }
     }
@@ -217,12 +212,11 @@ impl Command {
     fn check(&self) -> Result<()> {
         let is_valid = match self {
             Self::Put(put) => return put.check(),
-            Self::Delete(delete) => return delete.range.check(),
+            Self::Delete(delete) => return delete.check(),
             // The decoder has checked the depth and the number of operations.
             Self::Txn(txn) => return txn.check_size(usize::MAX, usize::MAX, MAX_DEPTH),
-            Self::Enqueue(EnqueueCommand { queue, .. })
-            | Self::Take(TakeCommand { queue, .. })
-            | Self::Unclaim(UnclaimCommand { queue, .. }) => !queue.is_empty(),
+            Self::Job(job) => return job.check(),
+            Self::Claim(claim) => return claim.check(),
             Self::Announce(announcement) => announcement.is_valid(),
             Self::ChangeMembers(change) => change.is_valid(),
             Self::SetAttributes(changes) => return check_attribute_changes(changes),
@@ -248,9 +242,8 @@ impl Command {
             Self::Put(_)
             | Self::Delete(_)
             | Self::Txn(_)
-            | Self::Enqueue(_)
-            | Self::Take(_)
-            | Self::Unclaim(_)
+            | Self::Job(_)
+            | Self::Claim(_)
             | Self::Compact { .. }
             | Self::Revoke { .. }
             | Self::SetAttributes(_) => true,
@@ -289,13 +282,12 @@ impl Command {
 
     /// Returns whether the command names an existing lease, in any branch and at any depth.
     pub fn uses_leases(&self) -> bool {
-        let mut is_used =
-            matches!(self, Self::Revoke { .. } | Self::Renew { .. } | Self::Unclaim(_));
+        let mut is_used = matches!(self, Self::Revoke { .. } | Self::Renew { .. });
         self.for_each_lease(&mut |_| is_used = true);
         is_used
     }
 
-    /// Visits the leases that the command attaches keys to, searches, renews or revokes.
+    /// Visits the leases that the command attaches keys to, renews or revokes.
     pub(super) fn for_each_lease(&self, visit: &mut dyn FnMut(LeaseId)) {
         let visit = &mut |lease: LeaseId| {
             if lease != LeaseId::new(0) {
@@ -304,13 +296,11 @@ impl Command {
         };
         match self {
             Self::Put(PutCommand { lease, .. })
-            | Self::Enqueue(EnqueueCommand { lease, .. })
+            | Self::Claim(ClaimCommand { lease, .. })
             | Self::Revoke { lease, .. } => visit(*lease),
-            Self::Take(TakeCommand { claim: Some(claim), .. })
-            | Self::Unclaim(UnclaimCommand { claim, .. }) => visit(claim.lease),
             Self::Txn(txn) => txn.for_each_lease(visit),
             Self::Renew { leases, .. } => leases.iter().for_each(|(lease, _)| visit(*lease)),
-            Self::Take(_)
+            Self::Job(_)
             | Self::Delete(_)
             | Self::Compact { .. }
             | Self::Announce(_)
@@ -326,18 +316,29 @@ impl Command {
         }
     }
 
-    /// Returns whether the command starts the TTL of a lease.
-    ///
-    /// Before such a command, the leader advances the lease clock to the current time with a tick.
-    pub fn starts_lease_ttl(&self) -> bool {
-        matches!(self, Self::Grant { .. } | Self::Renew { .. })
+    /// Returns whether the command can change a job, in any branch and at any depth.
+    pub(super) fn changes_jobs(&self) -> bool {
+        match self {
+            Self::Job(_) | Self::Claim(_) => true,
+            Self::Txn(txn) => txn.changes_jobs(),
+            _ => false,
+        }
     }
 
-    /// Like [`starts_lease_ttl`](Self::starts_lease_ttl), without decoding the payload.
+    /// Returns whether the command can start a span of the lease clock, such as a TTL or a delay.
     ///
-    /// The payload must come from [`encode`](Self::encode).
-    pub fn encoded_starts_lease_ttl(payload: &[u8]) -> bool {
-        matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(GRANT_TAG | RENEW_TAG)))
+    /// Before such a command, the leader advances the lease clock to the current time with a tick.
+    pub fn reads_clock(&self) -> bool {
+        matches!(self, Self::Grant { .. } | Self::Renew { .. }) || self.changes_jobs()
+    }
+
+    /// Like [`reads_clock`](Self::reads_clock), for a payload with its header.
+    pub fn encoded_reads_clock(payload: &Bytes) -> bool {
+        match payload.get(COMMAND_HEADER_BYTES) {
+            Some(&(GRANT_TAG | RENEW_TAG | JOB_TAG | CLAIM_TAG)) => true,
+            Some(&TXN_TAG) => decode_command(payload.clone()).is_ok_and(|it| it.1.reads_clock()),
+            _ => false,
+        }
     }
 
     /// Returns false if a payload from [`encode`](Self::encode) surely [needs](Self::needed_values)
@@ -356,10 +357,7 @@ impl Command {
 
     /// Returns whether a payload other than a transaction can visit many keys.
     pub fn encoded_may_scan(payload: &[u8]) -> bool {
-        matches!(
-            payload.get(COMMAND_HEADER_BYTES),
-            Some(&(DELETE_TAG | TAKE_TAG | UNCLAIM_TAG | REVOKE_TAG))
-        )
+        matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(DELETE_TAG | REVOKE_TAG)))
     }
 
     /// Returns the key of an encoded put, if it is shorter than 128 bytes. Checks nothing else.
@@ -496,7 +494,7 @@ impl_encode!(enum OpCommand {
     2: Put(put),
     3: Delete(delete),
     4: Txn(txn),
-    5: Enqueue(enqueue),
+    5: Job(job),
 });
 impl_encode!(struct CompareCondition { range, operator, target });
 impl_encode!(enum CompareOperator { 1: Equal, 2: NotEqual, 3: Greater, 4: Less });

@@ -6,6 +6,7 @@ use super::dedup::MAX_WINDOW;
 use super::lease::LeaseTerms;
 use super::lease::MAX_OWNER_BYTES;
 use super::member::MemberRejection;
+use super::queue::{ClaimedJob, JobOutcome};
 use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
 use crate::codec::impl_encode;
 use crate::error::{Error, ErrorKind};
@@ -34,10 +35,11 @@ pub enum CommandResponse {
         prev: Vec<KeyValue>,
     },
     Txn(TxnCommandResponse),
-    Taken {
-        /// The revision that deleted or claimed the item, or the current one if there was none.
+    Job(JobOutcome),
+    Claimed {
+        /// The token of the claim, or the current revision if no job was ready.
         revision: Revision,
-        item: Option<KeyValue>,
+        job: Option<Box<ClaimedJob>>,
     },
     Compacted {
         /// The current revision, which a compaction does not change.
@@ -79,7 +81,8 @@ pub enum CommandResponse {
     /// The command needs more than one entry. A later entry returns its response.
     Unfinished,
     /// The entry changed nothing, because another command or a change of the members is
-    /// unfinished. The origin of the entry must propose it again after that.
+    /// unfinished, or the lease clock is not current.
+    /// The origin of the entry must propose it again after that.
     Postponed,
     /// The entry changed nothing, because its origin no longer waits for the proposal or has
     /// restarted. The proposal will not be applied later, but an earlier copy of it may have been
@@ -126,6 +129,8 @@ pub enum Rejection {
     OwnerFull(usize),
     /// The key of the fence with this token is gone, or no longer has its lease.
     FenceLost(Revision),
+    /// The queue has `len` jobs, and the request allows it to have `limit`.
+    QueueFull { len: u64, limit: u64 },
 }
 
 impl_encode!(enum Rejection {
@@ -147,6 +152,7 @@ impl_encode!(enum Rejection {
     16: ClientWindowFull,
     17: OwnerFull(bytes),
     18: FenceLost(token),
+    19: QueueFull { len, limit },
 });
 
 impl Rejection {
@@ -171,6 +177,11 @@ impl From<MemberRejection> for CommandResponse {
 
 fn fence_lost_error(token: Revision) -> Error {
     Error::new(ErrorKind::Lost, format!("the key with token {token} is gone: acquire it again"))
+}
+
+fn queue_full_error(len: u64, limit: u64) -> Error {
+    let text = format!("the queue is full: {len} jobs (max_len is {limit}): retry later");
+    Error::new(ErrorKind::Overloaded, text)
 }
 
 impl From<Rejection> for Error {
@@ -225,6 +236,7 @@ impl From<Rejection> for Error {
                 ),
             ),
             Rejection::FenceLost(token) => fence_lost_error(token),
+            Rejection::QueueFull { len, limit } => queue_full_error(len, limit),
             Rejection::AttributesFull(bytes) => attributes_full_error(bytes),
             Rejection::AttributeChanged => Self::new(
                 ErrorKind::Conflict,

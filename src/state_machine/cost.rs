@@ -3,16 +3,13 @@
 //! A short command can copy large values or examine many keys. The estimate uses the state of one
 //! member, so it decides only when a write is proposed, and never its result.
 
-use super::queue::{MAX_EXAMINED, claim_range};
 use super::txn::{CompareCondition, CompareTarget, OpCommand, PutCommand, TxnCommand};
-use super::unfinished::LOOKUP_COST;
 use super::{Command, KEYS_PER_CHANGE, MAX_CHANGES, StateMachine, decode_unstamped};
 use crate::mvcc::{KeyRange, Mvcc};
 
-/// The costs of examining one key, of changing it, and of finding the claim of an item.
+/// The costs of examining one key, and of changing it.
 const KEY_COST: usize = 50;
 const CHANGE_COST: usize = KEY_COST * KEYS_PER_CHANGE;
-const CLAIM_COST: usize = KEY_COST * LOOKUP_COST;
 
 /// The cost of the work of one log entry: about 4 MB. A command that costs more is *large*.
 pub const STEP_COST: usize = MAX_CHANGES * KEYS_PER_CHANGE * KEY_COST;
@@ -29,13 +26,10 @@ pub fn write_cost(payload: &[u8], machine: &StateMachine) -> usize {
         return payload.len();
     }
     let mvcc = machine.mvcc();
-    let claims = |queue: &[u8]| mvcc.count_newest(&claim_range(queue));
     let work = match decode_unstamped(payload) {
         Some(Command::Put(put)) => put_cost(&put, mvcc),
         Some(Command::Delete(delete)) => range_cost(&delete.range, CHANGE_COST, mvcc),
         Some(Command::Txn(txn)) => txn_cost(&txn, mvcc),
-        Some(Command::Take(take)) => claims(&take.queue).min(2 * MAX_EXAMINED) * CLAIM_COST,
-        Some(Command::Unclaim(unclaim)) => claims(&unclaim.queue).saturating_mul(CLAIM_COST),
         Some(Command::Revoke { lease, .. }) => {
             let keys = machine.leases().get(lease).map_or(0, |lease| lease.keys().len());
             keys.saturating_mul(CHANGE_COST)
@@ -51,7 +45,7 @@ pub fn write_cost(payload: &[u8], machine: &StateMachine) -> usize {
 fn txn_cost(txn: &TxnCommand, mvcc: &Mvcc) -> usize {
     let op_cost = |op: &OpCommand| match op {
         OpCommand::Put(put) => CHANGE_COST + put_cost(put, mvcc),
-        OpCommand::Enqueue(_) => CHANGE_COST,
+        OpCommand::Job(_) => 3 * CHANGE_COST,
         OpCommand::Delete(delete) => range_cost(&delete.range, CHANGE_COST, mvcc),
         OpCommand::Txn(nested) => txn_cost(nested, mvcc),
         OpCommand::Range(_) => 0,

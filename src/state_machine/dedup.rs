@@ -34,6 +34,7 @@ use std::collections::VecDeque;
 
 use super::command::Origin;
 use super::command_response::{CommandResponse, Rejection};
+use super::queue::JobOutcome;
 use super::txn::TxnCommandResponse;
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
@@ -66,8 +67,8 @@ pub(super) enum RecordedResponse {
         revision: Revision,
         succeeded: bool,
     },
-    /// A take that has found no item.
-    NoItem {
+    /// A claim that has found no job.
+    NoJob {
         revision: Revision,
     },
     Compacted {
@@ -86,6 +87,7 @@ pub(super) enum RecordedResponse {
     },
     Rejected(Rejection),
     OriginOpened(Index),
+    Job(JobOutcome),
 }
 
 impl RecordedResponse {
@@ -99,11 +101,12 @@ impl RecordedResponse {
             CommandResponse::Txn(TxnCommandResponse { revision, succeeded, .. }) => {
                 Some(Self::Txn { revision: *revision, succeeded: *succeeded })
             }
-            CommandResponse::Taken { revision, item: None } => {
-                Some(Self::NoItem { revision: *revision })
+            CommandResponse::Job(outcome) => Some(Self::Job(*outcome)),
+            CommandResponse::Claimed { revision, job: None } => {
+                Some(Self::NoJob { revision: *revision })
             }
-            // Without its item, the response would claim that the queue was empty.
-            CommandResponse::Taken { revision, item: Some(_) } => {
+            // Without its job, the response would say that the queue was empty.
+            CommandResponse::Claimed { revision, job: Some(_) } => {
                 Some(Self::Deleted { revision: *revision, count: 1 })
             }
             CommandResponse::Compacted { revision } => {
@@ -144,7 +147,8 @@ impl RecordedResponse {
                 succeeded,
                 responses: Vec::new(),
             }),
-            Self::NoItem { revision } => CommandResponse::Taken { revision, item: None },
+            Self::NoJob { revision } => CommandResponse::Claimed { revision, job: None },
+            Self::Job(outcome) => CommandResponse::Job(outcome),
             Self::Compacted { revision } => CommandResponse::Compacted { revision },
             Self::Announced => CommandResponse::Announced,
             Self::AttributeSet { existed } => CommandResponse::AttributeSet { existed },
@@ -164,7 +168,7 @@ impl_encode!(enum RecordedResponse {
     1: Put { revision },
     2: Deleted { revision, count },
     3: Txn { revision, succeeded },
-    4: NoItem { revision },
+    4: NoJob { revision },
     5: Compacted { revision },
     6: Announced,
     7: Granted(grant),
@@ -173,6 +177,7 @@ impl_encode!(enum RecordedResponse {
     10: MemberChanged(id),
     11: AttributeSet { existed },
     12: OriginOpened(origin),
+    13: Job(outcome),
 });
 
 /// The recorded responses to up to `MAX` sequences, from the watermark on.

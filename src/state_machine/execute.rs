@@ -2,6 +2,7 @@
 
 use super::client_origins::ClientWrite;
 use super::dedup::Execution;
+use super::queue::{JobContext, JobStep};
 use super::unfinished::{
     ChangeStep, CommandProgress, CommandSource, LargeCommand, UnfinishedCommand,
 };
@@ -44,7 +45,12 @@ impl StateMachine {
             Execution::Apply => {}
             Execution::Repeat(response) | Execution::Skip(response) => return respond(response),
         }
-        if self.unfinished.is_some() && command.changes_store() {
+        // Before the first tick of a term, the clock lacks time that has passed: a delay that began
+        // now would end early.
+        let is_early = || !self.state.leases.clock().is_current(proposal.entry.term);
+        if (self.unfinished.is_some() && command.changes_store())
+            || (command.changes_jobs() && is_early())
+        {
             return respond(CommandResponse::Postponed);
         }
         let (client, response) = self.execute_for_client(proposal, command)?;
@@ -91,11 +97,18 @@ impl StateMachine {
         let MachineState { leases, attributes, clients, .. } = state;
         match command {
             Command::Put(put) => Ok(put.apply(mvcc, leases)),
-            Command::Delete(_) | Command::Txn(_) | Command::Unclaim(_) => {
-                self.start_proposal(proposal, client, command)
+            Command::Delete(_) | Command::Txn(_) => self.start_proposal(proposal, client, command),
+            Command::Job(job) => Ok(match job.validate(&mvcc.view(), 0) {
+                Ok(()) => CommandResponse::Job(self.change_jobs(0, |step| step.run(&job, 0))),
+                Err(rejection) => CommandResponse::Rejected(rejection),
+            }),
+            Command::Claim(claim) => {
+                let claimed = self.change_jobs(0, |step| step.claim(&claim));
+                Ok(claimed.map_or_else(CommandResponse::Rejected, |job| CommandResponse::Claimed {
+                    revision: self.mvcc.revision(),
+                    job: job.map(Box::new),
+                }))
             }
-            Command::Enqueue(enqueue) => Ok(enqueue.apply(mvcc, leases)),
-            Command::Take(take) => take.apply(mvcc, leases, examined),
             Command::Grant { lease, ttl, scope } => {
                 let owner = restriction.client.as_ref().map_or(&[][..], |it| &it.name);
                 let granted = leases.grant(lease, entry.index, ttl, &scope, owner, entry.term);
@@ -139,19 +152,38 @@ impl StateMachine {
         }
     }
 
+    /// Changes jobs in one revision. Only the handling of deadlines stops at `max_changes`.
+    fn change_jobs<T>(
+        &mut self,
+        max_changes: usize,
+        change: impl FnOnce(&mut JobStep<'_, '_>) -> T,
+    ) -> T {
+        let (leases, mut detached) = (&mut self.state.leases, Vec::new());
+        let jobs = &mut JobContext { index: &mut self.jobs, now: leases.clock().now };
+        let step = &mut ChangeStep::new(&mut self.mvcc, leases, &mut detached, max_changes);
+        change(&mut JobStep::new(step, jobs))
+    }
+
     /// Advances the lease clock and deletes the leases that expire, each in its own revision.
+    ///
+    /// The jobs whose deadlines have passed get the changes that the leases leave.
     ///
     /// The response does not contain a lease with too many keys for one entry. When a later entry
     /// has deleted this lease, its response is [`CommandResponse::Revoked`].
     fn tick(&mut self, entry: &Entry, advance: u64) -> Result<CommandResponse> {
-        let mut expired = Vec::new();
+        let (mut expired, written) = (Vec::new(), self.mvcc.written());
         for lease in self.state.leases.tick(entry.term, advance, self.limits.max_changes) {
             let source = CommandSource::ExpiredLease(lease);
-            self.start(None, None, LargeCommand::EndLease(lease), source, entry.index)?;
+            let command = LargeCommand::EndLease { lease, has_expired: true };
+            self.start(None, None, command, source, entry.index)?;
             if self.unfinished.is_some() {
                 break;
             }
             expired.push(lease);
+        }
+        if self.unfinished.is_none() {
+            let left = self.limits.max_changes.saturating_sub(self.mvcc.written() - written);
+            self.change_jobs(left, |step| step.handle_deadlines());
         }
         Ok(CommandResponse::Ticked { expired })
     }
@@ -164,7 +196,7 @@ impl StateMachine {
     ) -> Result<CommandResponse> {
         let with_responses =
             client.is_some() || self.respond_to.is_none_or(|it| it == (origin.node, origin.boot));
-        let command = LargeCommand::new(command, &self.mvcc, with_responses)
+        let command = LargeCommand::new(command, with_responses)
             .expect("`execute` passes only large commands");
         let source = CommandSource::Entry(entry.data.clone());
         self.start(Some(*origin), client, command, source, entry.index)
@@ -181,7 +213,9 @@ impl StateMachine {
     ) -> Result<CommandResponse> {
         assert!(self.unfinished.is_none(), "changes wait for the unfinished command");
         let max_changes = self.limits.max_changes as u64;
-        let progress = CommandProgress { source, steps: 0, max_changes, last_step: index };
+        let began_at = self.state.leases.clock().now;
+        let progress =
+            CommandProgress { source, steps: 0, max_changes, last_step: index, began_at };
         let detached = Vec::new();
         self.run_step(UnfinishedCommand { origin, client, command, detached, progress }, index)
     }
@@ -207,14 +241,15 @@ impl StateMachine {
         mut unfinished: UnfinishedCommand,
         index: Index,
     ) -> Result<CommandResponse> {
-        let UnfinishedCommand { command, detached, .. } = &mut unfinished;
+        let UnfinishedCommand { command, detached, progress, .. } = &mut unfinished;
+        let jobs = &mut JobContext { index: &mut self.jobs, now: progress.began_at };
         let mut step = ChangeStep::new(
             &mut self.mvcc,
             &mut self.state.leases,
             detached,
             self.limits.max_changes,
         );
-        let response = command.run(&mut step, &self.state.attributes, &mut self.values)?;
+        let response = command.run(&mut step, jobs, &self.state.attributes, &mut self.values)?;
         self.examined += step.examined();
         if let Some(response) = response {
             step.finish();

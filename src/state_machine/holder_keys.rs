@@ -1,10 +1,9 @@
-//! The keys with which a lease holds something: entries of wait queues, and claims of items.
+//! The keys with which a lease holds something: the entries of wait queues.
 //!
 //! They differ from other keys of a lease in two ways. They may use the reserves of the quota and
 //! of the disk, and the owner of the lease may always delete them.
 
 use super::Command;
-use super::queue::ItemName;
 use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
     TxnCommand,
@@ -37,11 +36,10 @@ pub fn is_entry_name(name: &[u8], lease: LeaseId) -> bool {
     }
 }
 
-/// Returns whether a key that is attached to `lease` is an entry or a claim.
+/// Returns whether a key that is attached to `lease` is an entry.
 fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
     let name = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    lease != LeaseId::new(0)
-        && (is_entry_name(name, lease) || ItemName::parse(b"~", name).is_some())
+    is_entry_name(name, lease)
 }
 
 impl PutCommand {
@@ -55,28 +53,28 @@ fn txn_adds_data(txn: &TxnCommand) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         OpCommand::Put(put) => put.is_data(),
         OpCommand::Txn(nested) => txn_adds_data(nested),
-        OpCommand::Enqueue(_) => true,
+        OpCommand::Job(job) => job.new_job().is_some(),
         OpCommand::Range(_) | OpCommand::Delete(_) => false,
     })
 }
 
 impl Command {
-    /// Returns whether the command can write keys other than those of locks and claims.
+    /// Returns whether the command can write keys other than those of locks and of the states of jobs.
     pub fn adds_data(&self) -> bool {
         match self {
             Self::Put(put) => put.is_data(),
             Self::Txn(txn) => txn_adds_data(txn),
-            Self::Enqueue(_) => true,
+            Self::Job(job) => job.new_job().is_some(),
             _ => false,
         }
     }
 
-    /// Returns the lease, if all that the command can do is to delete an entry or a claim of it.
+    /// Returns the lease, if all that the command can do is to end an entry or a claim of it.
     ///
     /// Such a command reveals nothing about a key that is not attached to the lease.
     pub fn released_lease(&self) -> Option<LeaseId> {
         match self {
-            Self::Unclaim(unclaim) => Some(unclaim.claim.lease),
+            Self::Job(job) => job.released_lease(),
             Self::Txn(txn) => txn.released_lease(),
             _ => None,
         }

@@ -1,12 +1,6 @@
 //! Leases: a lease deletes its keys when its time to live (TTL) passes without a renewal.
 //!
-//! # The lease clock
-//!
-//! There is one lease clock, in milliseconds, and it is part of the replicated state. It advances
-//! only when a *tick* is applied: an entry in which the leader states how much time has passed
-//! since the previous tick. No member's own clock decides when a lease expires. So leases expire at
-//! the same log position on all members, a new leader continues from the current clock, and a
-//! deposed leader can expire nothing, since its ticks are never committed.
+//! Leases expire by the lease clock (`clock.rs`):
 //!
 //! ```text
 //!   entry                     clock   lease 7 (ttl 5000)     keys
@@ -19,16 +13,8 @@
 //!   tick +1                    9041   expired                a deleted, in its own revision
 //! ```
 //!
-//! The clock counts whole milliseconds, but a TTL can start in the middle of one. So that a lease
-//! never ends early, it still exists while the clock equals its `until`.
-//!
-//! # Leases never expire early
-//!
-//! The leader puts a tick before each grant and renewal that it proposes, in the same batch. So the
-//! TTL counts from the moment when the leader accepted the command, not from the previous tick. A
-//! new leader cannot do this at first: it does not know the latest tick until it has applied all
-//! entries of earlier terms. A lease that is granted or renewed before the first tick of a term is
-//! therefore *fresh*: its TTL starts at that tick. This can only make the lease last longer.
+//! A lease never expires early. If it is granted or renewed before the first tick of a term, it is
+//! *fresh*: its TTL starts at that tick. This can only make the lease last longer.
 //!
 //! # Limits of a tick
 //!
@@ -72,23 +58,21 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::Bytes;
 
+use super::clock::{LeaseClock, MAX_CLOCK_MS};
 use super::command_response::Rejection;
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::{Index, LeaseId, Term};
-use crate::mvcc::{KeyRange, KeyValue, RangeSet, STEP_KEYS};
+use crate::mvcc::{KeyValue, RangeSet, STEP_KEYS};
 
 /// The maximum TTL of a lease, in milliseconds: 9,000,000,000 seconds.
 pub const MAX_TTL_MS: u64 = 9_000_000_000_000;
 
 /// The maximum number of leases that one tick deletes.
 pub const MAX_EXPIRED: usize = 1000;
-
-/// The value at which the lease clock stops: about 146 million years. Adding a TTL cannot overflow.
-pub(super) const MAX_CLOCK_MS: u64 = 1 << 62;
 
 /// The maximum size of the leases of one owner. The quota does not count leases.
 pub const MAX_OWNER_BYTES: usize = 32 << 20;
@@ -102,10 +86,7 @@ const FRESH: u64 = u64::MAX;
 /// All leases, and the lease clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseTable {
-    /// In milliseconds, at most [`MAX_CLOCK_MS`]. Never decreases.
-    clock: u64,
-    /// The term of the last tick. Never decreases.
-    last_tick_term: Term,
+    clock: LeaseClock,
     by_id: BTreeMap<LeaseId, Lease>,
     /// All leases in order of `until`. For a fresh lease, the number is [`FRESH`].
     by_expiry: BTreeSet<(u64, LeaseId)>,
@@ -182,28 +163,18 @@ pub struct Lease {
 
 impl LeaseTable {
     /// Restores the leases from a state snapshot, without their keys.
-    pub fn restore(
-        clock: u64,
-        last_tick_term: Term,
-        leases: impl IntoIterator<Item = (LeaseId, Lease)>,
-    ) -> Self {
+    pub fn restore(clock: LeaseClock, leases: impl IntoIterator<Item = (LeaseId, Lease)>) -> Self {
         let by_id: BTreeMap<_, _> = leases.into_iter().collect();
         let by_expiry = by_id.iter().map(|(id, lease)| (lease.expiry_key(), *id)).collect();
         let mut owner_bytes = BTreeMap::new();
         for lease in by_id.values().filter(|lease| !lease.owner.is_empty()) {
             *owner_bytes.entry(lease.owner.clone()).or_default() += lease.bytes();
         }
-        Self { clock, last_tick_term, by_id, by_expiry, owner_bytes, is_expiry_paused: false }
+        Self { clock, by_id, by_expiry, owner_bytes, is_expiry_paused: false }
     }
 
-    /// Returns the lease clock in milliseconds.
-    pub fn clock(&self) -> u64 {
+    pub fn clock(&self) -> LeaseClock {
         self.clock
-    }
-
-    /// Returns the term of the last tick.
-    pub fn last_tick_term(&self) -> Term {
-        self.last_tick_term
     }
 
     pub fn is_empty(&self) -> bool {
@@ -272,19 +243,18 @@ impl LeaseTable {
 
     /// Returns the milliseconds that the lease had left at the last tick.
     pub fn remaining(&self, lease: &Lease) -> u64 {
-        lease.until.map_or(lease.ttl, |until| until.saturating_sub(self.clock))
+        lease.until.map_or(lease.ttl, |until| until.saturating_sub(self.clock.now))
     }
 
     /// Advances the lease clock. Returns the leases to delete, in order of expiry.
     ///
     /// They have at most `max_keys` keys in total, unless the first one alone has more.
     pub(super) fn tick(&mut self, term: Term, advance: u64, max_keys: usize) -> Vec<LeaseId> {
-        self.clock = self.clock.saturating_add(advance).min(MAX_CLOCK_MS);
-        self.last_tick_term = self.last_tick_term.max(term);
+        self.clock.advance(term, advance);
         while let Some((FRESH, id)) = self.by_expiry.last().copied() {
             self.start_ttl(id, term);
         }
-        let expired = self.by_expiry.iter().take_while(|(until, _)| *until < self.clock);
+        let expired = self.by_expiry.iter().take_while(|(until, _)| *until < self.clock.now);
         let (mut to_delete, mut keys) = (Vec::new(), 0);
         let max_leases = if self.is_expiry_paused { 0 } else { MAX_EXPIRED };
         for (_, id) in expired.take(max_leases) {
@@ -343,15 +313,14 @@ impl LeaseTable {
     ///
     /// An expired lease stays in the table until a tick deletes it.
     pub fn is_alive(&self, lease: &Lease) -> bool {
-        lease.until.is_none_or(|until| until >= self.clock)
+        lease.until.is_none_or(|until| until >= self.clock.now)
     }
 
     /// Starts the TTL of a lease now, or at the first tick of the term if there was none yet.
     fn start_ttl(&mut self, id: LeaseId, term: Term) -> &Lease {
         let lease = self.by_id.get_mut(&id).expect("the caller has found the lease");
         self.by_expiry.remove(&(lease.expiry_key(), id));
-        let has_started = term <= self.last_tick_term;
-        lease.until = has_started.then(|| self.clock + lease.ttl);
+        lease.until = self.clock.is_current(term).then(|| self.clock.now + lease.ttl);
         self.by_expiry.insert((lease.expiry_key(), id));
         lease
     }
@@ -439,7 +408,6 @@ impl LeaseTable {
 impl Encode for LeaseTable {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         self.clock.encode_to(out);
-        self.last_tick_term.encode_to(out);
         self.by_id.encode_to(out);
     }
 
@@ -447,8 +415,7 @@ impl Encode for LeaseTable {
     ///
     /// `until` can be in the past, since one tick does not always delete all expired leases.
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        let clock = u64::decode_from(reader, "lease clock")?;
-        let last_tick_term = Term::decode_from(reader, "term of the last tick")?;
+        let clock = LeaseClock::decode_from(reader, "lease clock")?;
         let mut by_id: BTreeMap<LeaseId, Lease> = Encode::decode_from(reader, what)?;
         for lease in by_id.values_mut() {
             // A slice would keep the whole input in memory.
@@ -456,15 +423,15 @@ impl Encode for LeaseTable {
             lease.owner = Bytes::copy_from_slice(&lease.owner);
         }
         let is_valid = |(id, lease): (&LeaseId, &Lease)| {
-            let last = clock.saturating_add(lease.ttl);
+            let last = clock.now.saturating_add(lease.ttl);
             *id != LeaseId::new(0)
                 && (1..=MAX_TTL_MS).contains(&lease.ttl)
                 && lease.until.is_none_or(|until| until <= last)
         };
-        if clock > MAX_CLOCK_MS || !by_id.iter().all(is_valid) {
+        if clock.now > MAX_CLOCK_MS || !by_id.iter().all(is_valid) {
             return Err(Malformed { what });
         }
-        Ok(Self::restore(clock, last_tick_term, by_id))
+        Ok(Self::restore(clock, by_id))
     }
 }
 
@@ -510,12 +477,6 @@ impl Lease {
 
     fn expiry_key(&self) -> u64 {
         self.until.unwrap_or(FRESH)
-    }
-
-    /// Returns the attached keys of a range in order.
-    pub(super) fn keys_in(&self, range: &KeyRange) -> impl Iterator<Item = &[u8]> {
-        let from = self.keys.range::<[u8], _>((Included(range.start()), Unbounded));
-        from.map(AsRef::as_ref).take_while(|key| range.contains(key))
     }
 
     /// Returns the attached keys in order.

@@ -41,15 +41,15 @@
 //! 1. Entries are applied in the order of their indexes, without gaps. Any other entry is an error.
 //! 2. A proposal is applied at most once, and creates at most one revision. The exception is a
 //!    tick, which advances the clock of the leases: it creates one revision for each expired lease
-//!    that has keys.
+//!    that has keys, and one for the jobs whose deadlines have passed.
 //! 3. A member is permanently bound to one data directory (`member.rs`). A random id, the
 //!    incarnation, identifies the directory. Proposals from another directory under the same member
 //!    id are rejected.
 //! 4. A dedup window exists only for a member, and only for the incarnation that it is bound to.
 //! 5. If a live key names a lease, the lease exists and the key is attached to it (`lease.rs`).
 //! 6. A state snapshot contains everything that a later `apply` depends on (`state_snapshot.rs`).
-//! 7. An entry makes at most [`MAX_CHANGES`] changes to the store, and examines a limited number
-//!    of keys.
+//! 7. An entry makes at most [`MAX_CHANGES`] changes to the store, and those that complete the
+//!    transition of a job. It examines a limited number of keys.
 //! 8. A write of a client is applied at most once, whichever members propose it
 //!    (`client_origins.rs`). The exception is a renewal of leases.
 //!
@@ -67,6 +67,7 @@
 mod attributes;
 mod backup;
 mod client_origins;
+mod clock;
 mod command;
 mod command_response;
 mod cost;
@@ -96,6 +97,9 @@ pub use attributes::{
 };
 pub use backup::{BackupHead, BackupLease, BackupVersion};
 pub use client_origins::{CLIENT_WINDOW, ClientWrite, MAX_ORIGINS};
+#[cfg(test)]
+pub use clock::LeaseClock;
+pub use clock::TickDemand;
 #[cfg(any(test, feature = "internals"))]
 pub use command::set_origin;
 pub use command::{
@@ -126,6 +130,7 @@ use client_origins::ClientOrigins;
 use dedup::DedupWindows;
 use execute::ProposalEntry;
 use lease::LeaseTable;
+use queue::JobIndex;
 use state_snapshot::RecordSource;
 use txn::StubValues;
 use unfinished::{CommandProgress, UnfinishedCommand};
@@ -179,6 +184,7 @@ impl Default for MachineLimits {
 pub struct StateMachine {
     state: MachineState,
     mvcc: Mvcc,
+    jobs: JobIndex,
     /// If set, only transactions from clients, and from this member and boot, run their reads and
     /// return responses. No caller on this node waits for other transactions. This affects only
     /// what `apply` returns.
@@ -263,6 +269,7 @@ impl StateMachine {
         Self {
             state,
             mvcc,
+            jobs: JobIndex::default(),
             respond_to: None,
             unfinished: None,
             limits: MachineLimits::default(),
@@ -333,7 +340,7 @@ impl StateMachine {
             return Err(Error::corrupt("a backup has no unfinished command"));
         }
         self.mvcc.skip_revisions(RESTORE_BUMP)?;
-        let mut restored = Self { mvcc: self.mvcc, ..Self::new(genesis) };
+        let mut restored = Self { mvcc: self.mvcc, jobs: self.jobs, ..Self::new(genesis) };
         restored.state.format = restored.state.format.max(self.state.format);
         restored.state.leases = self.state.leases;
         restored.state.attributes = self.state.attributes;
@@ -413,6 +420,7 @@ impl StateMachine {
         (self.values, self.keeps_values) = Default::default();
         let state = std::mem::replace(&mut self.state, other.state);
         Self {
+            jobs: std::mem::replace(&mut self.jobs, other.jobs),
             unfinished: std::mem::replace(&mut self.unfinished, other.unfinished),
             discarded: std::mem::take(&mut self.discarded),
             ..Self::from_parts(state, self.mvcc.replace(other.mvcc))
@@ -442,6 +450,26 @@ impl StateMachine {
 
     pub fn leases(&self) -> &LeaseTable {
         &self.state.leases
+    }
+
+    pub fn jobs(&self) -> &JobIndex {
+        &self.jobs
+    }
+
+    pub fn jobs_mut(&mut self) -> &mut JobIndex {
+        &mut self.jobs
+    }
+
+    pub fn tick_demand(&self) -> TickDemand {
+        let (leases, deadline) = (&self.state.leases, self.jobs.first_deadline());
+        // A tick changes no job while a command is unfinished.
+        let job_due =
+            deadline.filter(|_| self.unfinished.is_none()).map(|it| it.0.saturating_add(1));
+        TickDemand {
+            clock: leases.clock(),
+            is_running: !leases.is_empty() || deadline.is_some(),
+            next_due: leases.next_expiry().into_iter().chain(job_due).min(),
+        }
     }
 
     pub fn attributes(&self) -> &AttributeTable {

@@ -28,7 +28,7 @@ impl StateMachine {
         match (command, unfinished) {
             (Command::Put(put), None) => values.want_kept(&put, view),
             (command @ Command::Txn(_), None) if !command.needed_values().is_empty() => {
-                let command = LargeCommand::new(command, mvcc, false).expect("it can take steps");
+                let command = LargeCommand::new(command, false).expect("it can take steps");
                 command.try_step(view, &state.attributes, max_keys, values);
             }
             (Command::Continue, Some(unfinished)) => {
@@ -158,7 +158,8 @@ impl StubSearch {
 impl KeyValues for CommandResponse {
     fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
         match self {
-            Self::Put { prev: kv, .. } | Self::Taken { item: kv, .. } => kv.for_each_kv(visit),
+            Self::Put { prev, .. } => prev.for_each_kv(visit),
+            Self::Claimed { job: Some(job), .. } => visit(&mut job.value),
             Self::Deleted { prev, .. } => prev.for_each_kv(visit),
             Self::Txn(txn) => txn.for_each_kv(visit),
             // A recorded response has no keys, and neither have the other kinds.
@@ -175,7 +176,7 @@ impl KeyValues for TxnCommandResponse {
                 OpCommandResponse::Put { prev, .. } => prev.for_each_kv(visit),
                 OpCommandResponse::Deleted { prev, .. } => prev.for_each_kv(visit),
                 OpCommandResponse::Txn(nested) => nested.for_each_kv(visit),
-                OpCommandResponse::Deferred { .. } => {}
+                OpCommandResponse::Deferred { .. } | OpCommandResponse::Job(_) => {}
             }
         }
     }

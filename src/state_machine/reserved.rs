@@ -61,6 +61,17 @@ impl ReservedKind {
     }
 }
 
+/// Returns the prefix of the keys that a range deletion skips, if `key` is one of them.
+///
+/// A range that starts among reserved keys is meant for them, and skips only those of queues.
+pub(super) fn protected_prefix<'k>(range_start: &[u8], key: &'k [u8]) -> Option<&'k [u8]> {
+    let prefix = &key[..reserved_prefix_len(key)?];
+    if range_start.starts_with(prefix) {
+        return ReservedKind::Queue.split(key).map(|(directory, _)| directory);
+    }
+    Some(prefix)
+}
+
 /// Returns the length of the scope and the marker, or `None` if the key is not reserved.
 pub fn reserved_prefix_len(key: &[u8]) -> Option<usize> {
     // Few keys have the first byte of the marker, and the search for one byte is fast.

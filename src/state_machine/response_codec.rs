@@ -27,7 +27,8 @@ impl CommandResponse {
     /// Returns an upper bound for the encoded size, or `usize::MAX` if a read is deferred.
     pub fn data_bytes(&self) -> usize {
         FIXED_BYTES.saturating_add(match self {
-            Self::Put { prev: kv, .. } | Self::Taken { item: kv, .. } => sum_bytes(kv.as_slice()),
+            Self::Put { prev, .. } => sum_bytes(prev.as_slice()),
+            Self::Claimed { job, .. } => job.as_ref().map_or(0, |job| job.value.encoded_bytes()),
             Self::Deleted { prev, .. } => sum_bytes(prev),
             Self::Txn(txn) => txn.data_bytes(),
             Self::Repeated(recorded) => recorded.data_bytes(),
@@ -42,6 +43,7 @@ impl CommandResponse {
                 encoded.len()
             }
             Self::Empty
+            | Self::Job(_)
             | Self::Rejected(_)
             | Self::Compacted { .. }
             | Self::Announced
@@ -65,6 +67,7 @@ impl TxnCommandResponse {
             OpCommandResponse::Deferred { .. } => usize::MAX,
             OpCommandResponse::Put { prev, .. } => FIXED_BYTES + sum_bytes(prev.as_slice()),
             OpCommandResponse::Deleted { prev, .. } => FIXED_BYTES + sum_bytes(prev),
+            OpCommandResponse::Job(_) => FIXED_BYTES,
             OpCommandResponse::Txn(nested) => nested.data_bytes(),
         });
         sizes.fold(FIXED_BYTES, usize::saturating_add)
@@ -88,7 +91,7 @@ impl Encode for CommandResponse {
             Self::Put { revision, prev } => put_variant!(out, 2, revision, prev),
             Self::Deleted { revision, count, prev } => put_variant!(out, 3, revision, count, prev),
             Self::Txn(txn) => put_variant!(out, 4, txn),
-            Self::Taken { revision, item } => put_variant!(out, 5, revision, item),
+            Self::Claimed { revision, job } => put_variant!(out, 5, revision, job),
             Self::Compacted { revision } => put_variant!(out, 6, revision),
             Self::Announced => put_variant!(out, 7),
             Self::AttributeSet { existed } => put_variant!(out, 8, existed),
@@ -105,6 +108,7 @@ impl Encode for CommandResponse {
             Self::Superseded => put_variant!(out, 17),
             Self::Repeated(recorded) => put_variant!(out, REPEATED_TAG, recorded),
             Self::OriginOpened(origin) => put_variant!(out, 19, origin),
+            Self::Job(outcome) => put_variant!(out, 30, outcome),
         }
     }
 
@@ -134,7 +138,7 @@ fn decode_variant(
             CommandResponse::Deleted { revision, count, prev: field(from)? }
         }
         4 => CommandResponse::Txn(field(from)?),
-        5 => CommandResponse::Taken { revision: field(from)?, item: field(from)? },
+        5 => CommandResponse::Claimed { revision: field(from)?, job: field(from)? },
         6 => CommandResponse::Compacted { revision: field(from)? },
         7 => CommandResponse::Announced,
         8 => CommandResponse::AttributeSet { existed: field(from)? },
@@ -151,6 +155,7 @@ fn decode_variant(
         16 => CommandResponse::Postponed,
         17 => CommandResponse::Superseded,
         19 => CommandResponse::OriginOpened(field(from)?),
+        30 => CommandResponse::Job(field(from)?),
         _ => return Err(Malformed { what }),
     })
 }
@@ -178,6 +183,7 @@ impl Encode for OpCommandResponse {
             Self::Put { revision, prev } => put_variant!(out, 2, revision, prev),
             Self::Deleted { revision, count, prev } => put_variant!(out, 3, revision, count, prev),
             Self::Txn(txn) => put_variant!(out, 4, txn),
+            Self::Job(outcome) => put_variant!(out, 5, outcome),
         }
     }
 
@@ -187,6 +193,7 @@ impl Encode for OpCommandResponse {
             2 => Self::Put { revision: field(from)?, prev: field(from)? },
             3 => Self::Deleted { revision: field(from)?, count: field(from)?, prev: field(from)? },
             4 => Self::Txn(field(from)?),
+            5 => Self::Job(field(from)?),
             _ => return Err(Malformed { what }),
         })
     }

@@ -20,7 +20,6 @@ use super::MachineState;
 use super::command::Command;
 use super::command_response::Rejection;
 use super::lease::Lease;
-use super::queue::ItemName;
 use super::unfinished::LOOKUP_COST;
 use crate::codec::{Encode, impl_encode};
 use crate::ids::{Index, LeaseId, Revision};
@@ -136,7 +135,7 @@ impl Restriction {
         for id in used {
             // The command itself finds out that a lease does not exist, if that matters.
             let Some(lease) = state.leases.get(id) else { continue };
-            if !self.sees(lease) && !returns_item(command, view) {
+            if !self.sees(lease) {
                 // The response to a renewal has a result for each lease.
                 if matches!(command, Command::Renew { .. }) {
                     continue;
@@ -152,16 +151,4 @@ impl Restriction {
         }
         Ok(())
     }
-}
-
-/// Returns whether the command puts an item back into its queue (`managed_lease/dequeues.rs`).
-///
-/// The item keeps the lease of its producer, which the consumer may not see. The history must show
-/// the item with this lease. Otherwise a client could attach a key to any lease.
-fn returns_item(command: &Command, view: &MvccView<'_>) -> bool {
-    let Command::Put(put) = command else { return false };
-    let directory_len = put.key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-    let name = ItemName::parse(&put.key[..directory_len], &put.key);
-    let item = name.and_then(|name| view.get_since(&put.key, name.revision));
-    item.is_some_and(|item| item.lease() == put.lease)
 }

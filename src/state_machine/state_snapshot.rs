@@ -25,6 +25,8 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 
 use super::client_origins::ClientOrigins;
+use super::lease::LeaseTable;
+use super::queue::{JobIndex, JobKey, JobPart};
 use super::{BackupHead, CommandProgress, DedupWindows, MachineState, Membership, StateMachine};
 use crate::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::entry::{Section, SnapshotMetadata};
@@ -294,16 +296,25 @@ pub(super) fn restore(
             *mvcc
         }
     };
-    for (key, lease) in mvcc.leased_keys() {
-        if !state.leases.attach(&key, lease) {
-            return Err(damaged("a key names a lease that does not exist or has another scope"));
-        }
-    }
-    let mut machine = StateMachine::from_parts(state, mvcc);
+    let jobs = derive_indexes(&mvcc, &mut state.leases)?;
+    let mut machine = StateMachine { jobs, ..StateMachine::from_parts(state, mvcc) };
     if let Some(progress) = unfinished {
         machine.resume(progress)?;
     }
     Ok(machine)
+}
+
+/// Attaches the keys to their leases, and returns the index of the jobs.
+fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
+    let (mut jobs, mut is_consistent) = (JobIndex::default(), true);
+    let is_job = |key: &[u8]| matches!(JobKey::parse(key), Some((_, JobPart::State(_))));
+    let is_indexed = |record: &Record| record.lease().get() != 0 || is_job(record.key());
+    mvcc.for_each_live(is_indexed, |kv| {
+        is_consistent &= kv.lease().get() == 0 || leases.attach(kv.key(), kv.lease());
+        jobs.add_restored(&kv);
+    });
+    let cause = "a key names a lease that does not exist or has another scope";
+    if is_consistent { Ok(jobs) } else { Err(damaged(cause)) }
 }
 
 fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
@@ -347,7 +358,7 @@ fn check_consistency(state: &MachineState) -> Result<()> {
     if !clients.is_valid(metadata.index) {
         return Err(damaged("the origin of a client is invalid"));
     }
-    if leases.last_tick_term() > metadata.term
+    if leases.clock().last_tick_term > metadata.term
         || leases.iter().any(|(_, lease)| lease.granted_at > metadata.index)
     {
         return Err(damaged("a lease or a tick is later than the snapshot"));

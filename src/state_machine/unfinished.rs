@@ -35,7 +35,7 @@ use super::command::{Command, Origin, decode_proposal};
 use super::command_response::{CommandResponse, Rejection};
 use super::lease::LeaseTable;
 use super::needed_values::{provide, read_whole};
-use super::queue::UnclaimCommand;
+use super::queue::{JobContext, JobStep};
 use super::txn::{DeleteCommand, DeleteProgress, OpCommandResponse, StubValues, TxnRun};
 use super::{AttributeTable, StateMachine};
 use crate::codec::impl_encode;
@@ -59,10 +59,11 @@ pub(super) const LOOKUP_COST: usize = 4;
 pub(super) enum LargeCommand {
     Delete(DeleteCommand, DeleteProgress),
     Txn(TxnRun),
-    /// With the key at which the search for the claim continues.
-    Unclaim(UnclaimCommand, Bytes),
-    /// Deletes a lease and its keys.
-    EndLease(LeaseId),
+    /// Deletes a lease and its keys. If it has expired, its claims count as failed attempts.
+    EndLease {
+        lease: LeaseId,
+        has_expired: bool,
+    },
 }
 
 /// A command that later entries continue.
@@ -87,9 +88,12 @@ pub(super) struct CommandProgress {
     pub(super) max_changes: u64,
     /// The entry that carried out the last step.
     pub(super) last_step: Index,
+    /// The time of the lease clock at the first step. All steps use it, so that a restore can
+    /// repeat them.
+    pub(super) began_at: u64,
 }
 
-impl_encode!(struct CommandProgress { source, steps, max_changes, last_step });
+impl_encode!(struct CommandProgress { source, steps, max_changes, last_step, began_at });
 
 /// The log entry or the expired lease that has started a large command.
 #[derive(Clone, Debug)]
@@ -136,22 +140,28 @@ impl StateMachine {
             ))
         })?;
         let (origin, client, mut command) = match &progress.source {
-            CommandSource::ExpiredLease(lease) => (None, None, LargeCommand::EndLease(*lease)),
+            CommandSource::ExpiredLease(lease) => {
+                (None, None, LargeCommand::EndLease { lease: *lease, has_expired: true })
+            }
             CommandSource::Entry(data) => {
                 let (origin, command, restriction) = decode_proposal(data.clone())
                     .map_err(|error| invalid(&format!("malformed {}", error.what)))?;
-                let command = LargeCommand::new(command, &self.mvcc, false)
+                let command = LargeCommand::new(command, false)
                     .ok_or_else(|| invalid("a command of this kind always takes one step"))?;
                 (Some(origin), restriction.client.map(|it| ClientWrite::new(&it, false)), command)
             }
         };
+        if progress.began_at > self.state.leases.clock().now {
+            return Err(invalid("it begins in the future"));
+        }
         let mut detached = Vec::new();
         for repeated in 0..progress.steps {
             self.read_step_values(&command, max_changes)?;
             let leases = &mut self.state.leases;
             let mut step = ChangeStep::new(&mut self.mvcc, leases, &mut detached, max_changes);
             step.is_repeated = true;
-            if command.run(&mut step, &self.state.attributes, &mut self.values)?.is_some() {
+            let jobs = &mut JobContext { index: &mut self.jobs, now: progress.began_at };
+            if command.run(&mut step, jobs, &self.state.attributes, &mut self.values)?.is_some() {
                 let cause = format!("unfinished after {} steps (limit {repeated})", progress.steps);
                 return Err(invalid(&cause));
             }
@@ -187,15 +197,11 @@ impl LargeCommand {
     /// Prepares a command for its first step. Returns `None` if it always takes only one.
     ///
     /// Without `with_responses`, it skips reads and collects no previous values.
-    pub(super) fn new(command: Command, mvcc: &Mvcc, with_responses: bool) -> Option<Self> {
+    pub(super) fn new(command: Command, with_responses: bool) -> Option<Self> {
         Some(match command {
             Command::Delete(delete) => Self::Delete(delete, DeleteProgress::new(with_responses)),
-            Command::Txn(mut txn) => {
-                txn.name_items(mvcc.revision().next());
-                Self::Txn(TxnRun::new(txn, with_responses))
-            }
-            Command::Unclaim(unclaim) => Self::Unclaim(unclaim, Bytes::new()),
-            Command::Revoke { lease, .. } => Self::EndLease(lease),
+            Command::Txn(txn) => Self::Txn(TxnRun::new(txn, with_responses)),
+            Command::Revoke { lease, .. } => Self::EndLease { lease, has_expired: false },
             _ => return None,
         })
     }
@@ -217,6 +223,7 @@ impl LargeCommand {
     pub(super) fn run(
         &mut self,
         step: &mut ChangeStep<'_>,
+        jobs: &mut JobContext<'_>,
         attributes: &AttributeTable,
         values: &mut StubValues,
     ) -> Result<Option<CommandResponse>> {
@@ -228,12 +235,17 @@ impl LargeCommand {
                     CommandResponse::Deleted { revision: step.revision(), count, prev }
                 }))
             }
-            Self::Txn(txn) => txn.run(step, attributes, values),
-            Self::Unclaim(unclaim, next) => Ok(unclaim.run(step, next)),
-            Self::EndLease(lease) => Ok(step.end_lease(*lease).then(|| {
-                let revision = step.revision();
-                CommandResponse::Revoked { lease: *lease, revision }
-            })),
+            Self::Txn(txn) => txn.run(step, jobs, attributes, values),
+            &mut Self::EndLease { lease, has_expired } => {
+                while !step.is_full()
+                    && let Some(key) = step.leases.pop_key(lease)
+                {
+                    JobStep::new(step, jobs).end_with_lease(&key, has_expired);
+                }
+                let is_complete = step.leases.remove_without_keys(lease);
+                Ok(is_complete
+                    .then(|| CommandResponse::Revoked { lease, revision: step.revision() }))
+            }
         }
     }
 }
@@ -263,6 +275,10 @@ impl<'a> ChangeStep<'a> {
         self.left == 0 || self.keys_left == 0
     }
 
+    pub(super) fn changes_left(&self) -> usize {
+        self.left
+    }
+
     /// Returns the number of keys that the entry may still examine.
     pub(super) fn keys_left(&self) -> usize {
         self.keys_left
@@ -276,10 +292,6 @@ impl<'a> ChangeStep<'a> {
     /// Returns the number of keys that the entry has examined on this member.
     pub(super) fn examined(&self) -> usize {
         2 * self.max_keys - self.keys_left - self.reads_left
-    }
-
-    pub(super) fn leases(&self) -> &LeaseTable {
-        self.leases
     }
 
     /// Checks that a put can attach the key to the lease.
@@ -309,6 +321,11 @@ impl<'a> ChangeStep<'a> {
     /// Returns the revision of the state that [`view`](Self::view) returns.
     pub(super) fn revision(&self) -> Revision {
         self.write.revision()
+    }
+
+    /// Returns the revision that the changes of the command have.
+    pub(super) fn change_revision(&self) -> Revision {
+        self.write.change_revision()
     }
 
     /// Returns the state with all changes of the command so far.
@@ -344,16 +361,6 @@ impl<'a> ChangeStep<'a> {
             self.detached.push(before.clone());
         }
         (before, is_complete)
-    }
-
-    /// Deletes keys of a lease in order, and then the lease. Returns whether the lease is deleted.
-    fn end_lease(&mut self, lease: LeaseId) -> bool {
-        while !self.is_full()
-            && let Some(key) = self.leases.pop_key(lease)
-        {
-            self.delete(&KeyRange::key(Vec::from(key)));
-        }
-        self.leases.remove_without_keys(lease)
     }
 
     /// Ends the command: its changes become visible with the next [`Mvcc::publish`].

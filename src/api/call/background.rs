@@ -17,17 +17,7 @@ where
     F: FnOnce(Result<Result<T>, RecvError>) + Send + 'static,
 {
     let backend = Arc::clone(store.backend());
-    on_delivery(receiver, move |result| backend.defer(Box::new(move || callback(result))));
-}
-
-/// Like [`on_response`], but `callback` runs while the node delivers the response.
-///
-/// It must therefore not submit requests.
-pub(crate) fn on_delivery<T, F>(receiver: AsyncReceiver<Result<T>>, callback: F)
-where
-    T: Send + 'static,
-    F: FnOnce(Result<Result<T>, RecvError>) + Send + 'static,
-{
+    let callback = move |result| backend.defer(Box::new(move || callback(result)));
     let pending = Mutex::new(Some((receiver, callback)));
     Arc::new(ResponseCallback { wakes: AtomicUsize::new(0), pending }).wake();
 }

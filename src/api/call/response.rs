@@ -47,7 +47,7 @@ impl_from_response! {
     TxnCommandResponse: Response::Keys(response) => response;
     ChunkPage: Response::Chunk(page) => page;
     VecMap<NodeId, String>: Response::MemberNames(names) => names;
-    Bytes: Response::Item(key) => key;
+    u64: Response::Clock(now) => now;
     Vec<KeyValue>: Response::Values(kvs) => kvs;
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Isolation;
-use crate::api::Enqueue;
 use crate::api::Store;
 use crate::api::call::BuiltRequest;
 use crate::api::txn::{Op, TxnRequest, mismatch_error};
@@ -180,26 +179,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Adds an item to a queue when the transaction commits.
-    ///
-    /// # Errors
-    ///
-    /// [`is_invalid`](crate::Error::is_invalid) if the queue belongs to another node or has an
-    /// empty name, and [`is_lost`](crate::Error::is_lost) if the session of the item has ended.
-    ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let jobs = store.queue("jobs");
-    /// let scheduled = store.transact(async |tx| match tx.get("due").await? {
-    ///     Some(job) => tx.delete("due").and_then(|()| tx.enqueue(jobs.enqueue(job))),
-    ///     None => Ok(()),
-    /// });
-    /// scheduled.await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn enqueue(&mut self, request: Enqueue) -> Result<()> {
-        self.enqueues.push(Op::from(request).to_command(&self.store)?);
+    pub(crate) fn add_enqueue(&mut self, enqueue: &Op) -> Result<()> {
+        self.enqueues.push(enqueue.to_command(&self.store)?);
         Ok(())
     }
 

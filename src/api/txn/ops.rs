@@ -9,6 +9,7 @@ use crate::api::read::GetQuery;
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{IntoBytes, KeyRange, Order, Query, SortBy};
+use crate::state_machine::queue::JobCommand;
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand};
 
 /// An operation of a [`Txn`](crate::txn::Txn).
@@ -41,7 +42,7 @@ pub struct Op {
     pub(super) store: Option<Store>,
 }
 
-/// What an operation does. Its keys lack the prefix of the scope, except in `Command`.
+/// What an operation does. Its keys lack the prefix of the scope, except in `Job`.
 #[derive(Clone, Debug)]
 pub(in crate::api) enum OpKind {
     Put(PutCommand),
@@ -49,7 +50,7 @@ pub(in crate::api) enum OpKind {
     Range(Query),
     Delete(DeleteCommand),
     Txn(TxnOp),
-    Command(OpCommand),
+    Job(JobCommand),
     /// The transaction fails with this error, and is not submitted.
     Failed(Arc<Error>),
 }
@@ -93,14 +94,17 @@ impl Op {
         Self { kind, store: None }
     }
 
-    /// Converts a request of another module. The keys of its command have the prefix of the scope.
-    ///
-    /// The transaction fails if `command` does, or if the request was polled.
-    pub(crate) fn of_command<M: Method>(
+    /// Returns a change of a job. Unless it is an enqueue, the caller receives no response to it.
+    pub(crate) fn of_job(command: JobCommand) -> Self {
+        Self::new(OpKind::Job(command))
+    }
+
+    /// Converts a request of a queue. The transaction fails if `command` does.
+    pub(crate) fn of_job_request<M: Method>(
         request: &MethodCall<M>,
-        command: impl FnOnce(&M) -> Result<OpCommand>,
+        command: impl FnOnce(&M) -> Result<JobCommand>,
     ) -> Self {
-        Self::of_request(request, |method| command(method).map(OpKind::Command))
+        Self::of_request(request, |method| command(method).map(OpKind::Job))
     }
 
     pub(in crate::api) fn of_request<M: Method>(
@@ -154,7 +158,7 @@ impl Op {
                 OpCommand::Delete(DeleteCommand { range, ..delete.clone() })
             }
             OpKind::Txn(txn) => OpCommand::Txn(txn.to_command(txn_store)?),
-            OpKind::Command(command) => command.clone(),
+            OpKind::Job(job) => OpCommand::Job(job.clone()),
             OpKind::Failed(error) => return Err(error.duplicate()),
         })
     }

@@ -4,7 +4,9 @@ use super::TxnOp;
 use super::ops::{Op, OpKind};
 use crate::api::Store;
 use crate::api::read::range_response;
-use crate::api::response::{DeleteResponse, GetResponse, Header, PutResponse, RangeResponse};
+use crate::api::response::{
+    DeleteResponse, EnqueueResponse, GetResponse, Header, PutResponse, RangeResponse,
+};
 use crate::error::{Error, Result};
 use crate::state_machine::txn::{OpCommandResponse, TxnCommandResponse};
 
@@ -36,7 +38,7 @@ pub struct TxnResponse {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OpResponse {
-    /// The response to a put or an enqueue.
+    /// The response to a put.
     Put(PutResponse),
     /// The response to a get.
     Get(GetResponse),
@@ -44,6 +46,8 @@ pub enum OpResponse {
     Range(RangeResponse),
     /// The response to a delete.
     Delete(DeleteResponse),
+    /// The response to an enqueue.
+    Enqueue(EnqueueResponse),
     /// The response to a nested transaction.
     Txn(TxnResponse),
 }
@@ -73,7 +77,9 @@ impl TxnResponse {
             let text = "too few responses to the operations of a transaction";
             return Err(Error::corrupt(text).with_unknown_outcome());
         }
-        let responses = ops.iter().zip(responses).map(|(op, it)| OpResponse::new(op, store, it));
+        let is_ack = |op: &Op| matches!(&op.kind, OpKind::Job(job) if job.new_job().is_none());
+        let responses = ops.iter().zip(responses).filter(|(op, _)| !is_ack(op));
+        let responses = responses.map(|(op, it)| OpResponse::new(op, store, it));
         let responses = responses.collect::<Result<_>>()?;
         Ok(Self { header: Header::new(store, revision), responses, succeeded })
     }
@@ -88,6 +94,7 @@ impl TxnResponse {
         get: Get(GetResponse), "get";
         range: Range(RangeResponse), "range read";
         delete: Delete(DeleteResponse), "delete";
+        enqueue: Enqueue(EnqueueResponse), "enqueue";
         txn: Txn(TxnResponse), "nested transaction";
     }
 
@@ -104,7 +111,7 @@ impl OpResponse {
     fn new(op: &Op, txn_store: &Store, response: OpCommandResponse) -> Result<Self> {
         let store = op.store.as_ref().unwrap_or(txn_store);
         Ok(match (&op.kind, response) {
-            (OpKind::Put(_) | OpKind::Command(_), OpCommandResponse::Put { revision, prev }) => {
+            (OpKind::Put(_), OpCommandResponse::Put { revision, prev }) => {
                 Self::Put(PutResponse::new(store, revision, prev))
             }
             (OpKind::Get(_), OpCommandResponse::Range { revision, page }) => {
@@ -119,6 +126,10 @@ impl OpResponse {
             }
             (OpKind::Txn(txn), OpCommandResponse::Txn(response)) => {
                 Self::Txn(TxnResponse::new(txn, store, response)?)
+            }
+            (OpKind::Job(job), OpCommandResponse::Job(outcome)) => {
+                let id = job.new_job().map_or(&[][..], |job| &job.id);
+                Self::Enqueue(EnqueueResponse::new(store, id, outcome))
             }
             (_, other) => return Err(mismatch_error(&other)),
         })

@@ -23,6 +23,7 @@ use crate::state_machine::{
 };
 use crate::time::Instant;
 
+use super::job_waiters::JobWaiters;
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
 use super::write_queue::WriteQueue;
 
@@ -52,6 +53,7 @@ pub struct Driver {
     member_watchers: Timers<u64>,
     /// Timers that expire at a version of the attributes.
     attribute_watchers: Timers<u64>,
+    job_waiters: JobWaiters,
     /// To send after the driver lock is released: waking a caller can run its code.
     responses: Responses,
 }
@@ -88,6 +90,7 @@ impl Driver {
             timers: Timers::default(),
             member_watchers: Timers::default(),
             attribute_watchers: Timers::default(),
+            job_waiters: JobWaiters::new(limits.election_timeout),
             responses: Responses::default(),
         }
     }
@@ -148,6 +151,9 @@ impl Driver {
         {
             self.responses.push(PendingRequest::timer(timer), Response::Done);
         }
+        for waiter in self.job_waiters.take_woken(now, self.core.jobs_mut()) {
+            self.responses.push(PendingRequest::timer(waiter), Response::Done);
+        }
         Ok(std::mem::take(&mut self.responses))
     }
 
@@ -205,7 +211,8 @@ impl Driver {
         let Responses { responses, mut lost_leases } = std::mem::take(&mut self.responses);
         let compactions = self.pending_compactions.drain(..).map(|compaction| compaction.request);
         let timers = self.timers.take_all().chain(self.member_watchers.take_all());
-        let timers = timers.chain(self.attribute_watchers.take_all());
+        let timers =
+            timers.chain(self.attribute_watchers.take_all()).chain(self.job_waiters.take_all());
         let in_replica = self.pending_requests.drain(..).flatten().chain(compactions);
         let in_replica = in_replica
             .chain(self.closers.drain(..))
@@ -242,6 +249,7 @@ impl Driver {
             BoundedSize::new("pending timers", self.timers.len(), limit),
             BoundedSize::new("watchers of the members", self.member_watchers.len(), limit),
             BoundedSize::new("watchers of the attributes", self.attribute_watchers.len(), limit),
+            self.job_waiters.size(),
             BoundedSize::new("unsent responses", self.responses.responses.len(), 0),
         ]);
     }
@@ -266,6 +274,10 @@ impl Driver {
             Request::Lookup(lookup) => match **lookup {
                 Lookup::Lease { .. } => Input::Read { request_id, deadline },
                 Lookup::Hash(_) => Input::Pin { request_id },
+                Lookup::AwaitJob(_) => {
+                    self.add_job_waiter(pending, mailbox);
+                    return None;
+                }
                 _ => Input::Inspect { request_id },
             },
             Request::Read => Input::Read { request_id, deadline },
@@ -322,6 +334,21 @@ impl Driver {
             let error = Error::new(ErrorKind::Overloaded, text);
             self.responses.push(PendingRequest::timer(response), Response::Failed(error));
         }
+    }
+
+    /// Lets a consumer wait for a job. Like a timer, it counts towards a limit of its own.
+    fn add_job_waiter(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
+        mailbox.mark_completed(1, pending.bytes);
+        let Request::Lookup(lookup) = pending.request else {
+            unreachable!("a waiter has a lookup")
+        };
+        let Lookup::AwaitJob(queue) = *lookup else { unreachable!("not a waiter: {lookup:?}") };
+        let response = match self.job_waiters.check_room() {
+            _ if self.core.machine().jobs().ready_count(&queue) > 0 => Response::Done,
+            Ok(()) => return self.job_waiters.add(&queue, pending.response),
+            Err(error) => Response::Failed(error),
+        };
+        self.responses.push(PendingRequest::timer(pending.response), response);
     }
 
     /// Handles the response of the core to a request.
@@ -422,6 +449,7 @@ fn look_up(core: &NodeCore, request: &Request) -> Result<Response> {
             Response::Leases((revision, machine.leases().page(filter, *after)))
         }
         Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(range)),
+        Lookup::Clock => Response::Clock(core.estimate_clock()),
         Lookup::MemberNames => Response::MemberNames(
             core.member_list().members.into_iter().map(|it| (it.id, it.name)).collect(),
         ),

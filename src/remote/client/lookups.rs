@@ -109,9 +109,6 @@ impl ClientLookups {
             }
             return;
         }
-        if matches!(response, Response::Item(_)) && pending.response.is_closed() {
-            self.cancelled.push(id);
-        }
         self.complete(cx, id, response);
     }
 

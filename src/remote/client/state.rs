@@ -257,10 +257,6 @@ impl ClientState {
     fn settle(&mut self) {
         let cx = &mut self.cx;
         self.writes.maintain(cx);
-        if self.writes.may_hold_items() {
-            // A dropped dequeue does not call the client, but its item must return soon.
-            self.upkeep_at = self.upkeep_at.min(cx.now.after(cx.heartbeat()));
-        }
         let is_idle = self.writes.is_closed(cx) && self.lookups.reads() == 0;
         let Some(closing) = self.closing.as_mut().filter(|it| is_idle || it.deadline <= cx.now)
         else {

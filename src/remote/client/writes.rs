@@ -248,10 +248,7 @@ impl ClientWrites {
         let (owner, response) =
             self.pending.on_refused(sequence, error).expect("the write is pending");
         match (owner, response) {
-            (
-                WriteOwner::Lease(write @ (LeaseWrite::Deletion(_) | LeaseWrite::Return(_))),
-                response,
-            ) => {
+            (WriteOwner::Lease(write @ LeaseWrite::Deletion(_)), response) => {
                 let response = match response {
                     Response::Failed(error) if is_final => {
                         cx.log(move |cluster| report_lost_cleanup(cluster, &error));
@@ -354,10 +351,6 @@ impl ClientWrites {
         }
     }
 
-    pub(super) fn may_hold_items(&self) -> bool {
-        self.leases.releases.dequeues.may_hold_items()
-    }
-
     /// Returns the number of callers that wait.
     pub(super) fn len(&self) -> usize {
         self.callers.len()
@@ -373,7 +366,7 @@ fn report_lost_cleanup(cluster: ClusterId, error: &Error) {
 }
 
 fn is_cleanup(owner: &WriteOwner) -> bool {
-    matches!(owner, WriteOwner::Lease(LeaseWrite::Deletion(_) | LeaseWrite::Return(_)))
+    matches!(owner, WriteOwner::Lease(LeaseWrite::Deletion(_)))
 }
 
 fn is_renewal(write: &PendingWrite) -> bool {

@@ -214,7 +214,6 @@ impl MemberLink {
             ClientFrame::Cancel { id } => {
                 self.watchers.cancel(id);
                 self.waits.cancel(id);
-                client.server.reservations.cancel(client.number, id);
             }
         }
         Ok(())
@@ -236,7 +235,7 @@ impl MemberLink {
             (Arc::clone(&self.client), timeout.min(self.limits.request_timeout));
         let task = async move {
             let result = match lookup {
-                Some(lookup) => client.look_up(id, lookup, timeout).await,
+                Some(lookup) => client.look_up(lookup, timeout).await,
                 None => client.store.submit(Request::Read, timeout).await,
             };
             MemberMessage::Reply { id, response: result.unwrap_or_else(Response::Failed) }
@@ -254,11 +253,9 @@ impl MemberLink {
 
     /// Returns what a new watcher or waiting lookup counts. Fails if the link has too many.
     fn check_wait_room(&self, frame_bytes: usize) -> Result<usize> {
-        let reservations = &self.client.server.reservations;
-        let reserved = reservations.bytes(self.client.number, WAIT_OVERHEAD_BYTES);
-        // The client counts no headers of frames and no reservations, and must fail first.
+        // The client counts no headers of frames, and must fail first.
         let limit = MAX_WAIT_BYTES + MAX_WAIT_BYTES / 4;
-        let bytes = self.waits.bytes() + self.watchers.bytes() + reserved;
+        let bytes = self.waits.bytes() + self.watchers.bytes();
         if bytes < limit {
             return Ok(WAIT_OVERHEAD_BYTES + frame_bytes);
         }
@@ -344,7 +341,6 @@ impl MemberLink {
             self.stream.unread_bytes() > 0 && now.since(self.ponged_at) >= timeout / 2;
         let Some(number) = self.ping.take().or(is_arriving.then_some(0)) else { return };
         self.ponged_at = now;
-        server.reservations.expire(now);
         self.confirm_state();
         let watches = server.backend.watches();
         let matched = if self.watchers.bytes() > 0 { watches.catch_up() } else { Revision::new(0) };
@@ -481,6 +477,5 @@ impl Drop for MemberLink {
     fn drop(&mut self) {
         self.count_pending([0; 2]);
         self.client.server.links.fetch_sub(1, Ordering::Relaxed);
-        self.client.server.reservations.end_link(self.client.number);
     }
 }

@@ -13,11 +13,11 @@ use crate::backend::{
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
 use crate::managed_lease::{LeaseInfo, LeaseState};
-use crate::mvcc::STEP_KEYS;
+use crate::mvcc::{KeyRange, STEP_KEYS};
+use crate::state_machine::LeaseKeys;
 use crate::state_machine::lease::LeaseFilter;
-use crate::state_machine::queue::TakeCommand;
+use crate::state_machine::queue::check_directory;
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
-use crate::state_machine::{Command, LeaseKeys};
 
 /// The maximum size of the keys and values in a chunk.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
@@ -27,12 +27,7 @@ const MAX_CHUNK_BYTES: usize = 1 << 20;
 const MAX_RESPONSE_KEYS: usize = MAX_RESPONSE_BYTES / 32;
 
 impl ServedClient {
-    pub(super) async fn look_up(
-        &self,
-        id: u64,
-        lookup: Lookup,
-        timeout: Duration,
-    ) -> Result<Response> {
+    pub(super) async fn look_up(&self, lookup: Lookup, timeout: Duration) -> Result<Response> {
         match lookup {
             Lookup::Keys { txn, freshness } => {
                 self.read_keys(txn, freshness, timeout).await.map(Response::Keys)
@@ -45,10 +40,12 @@ impl ServedClient {
             Lookup::AwaitRevision(_) | Lookup::AwaitKeyGone(_) => {
                 self.store.look_up(lookup, timeout).await?.complete().await
             }
-            // The futures of the rare lookups would make that of every read large.
-            Lookup::AwaitItem(queue) => {
-                Box::pin(self.await_item(id, queue)).await.map(Response::Item)
+            Lookup::AwaitJob(ref queue) => {
+                check_directory(queue)?;
+                self.store.scope().check_read(&KeyRange::prefix(queue))?;
+                self.store.start(Request::lookup(lookup), timeout)?.await
             }
+            // The futures of the rare lookups would make that of every read large.
             other => Box::pin(self.scan_turn.run(self.inspect(other, timeout))).await,
         }
     }
@@ -78,7 +75,9 @@ impl ServedClient {
                     compacted: hashed.compacted,
                 })
             }
-            Lookup::MemberNames => store.submit(Request::lookup(lookup), timeout).await?,
+            Lookup::MemberNames | Lookup::Clock => {
+                store.submit(Request::lookup(lookup), timeout).await?
+            }
             other => unreachable!("`look_up` handles {other:?}"),
         })
     }
@@ -134,20 +133,6 @@ impl ServedClient {
         let info =
             info.map(|(granted_ttl, remaining_ttl)| LeaseInfo { granted_ttl, remaining_ttl });
         Ok(LeaseState { revision: found.header.revision, info, keys: LeaseKeys::Listed(keys) })
-    }
-
-    async fn await_item(&self, id: u64, queue: Bytes) -> Result<Bytes> {
-        let name = queue.strip_suffix(b"/").filter(|name| !name.is_empty());
-        let name = queue.slice(
-            ..name
-                .ok_or_else(|| {
-                    Error::invalid("the directory of a queue must be a name followed by \"/\"")
-                })?
-                .len(),
-        );
-        let take = Command::Take(TakeCommand { queue, hint: Bytes::new(), claim: None });
-        self.store.scope().check_command(&take)?;
-        self.server.reservations.reserve(self, id, name).await
     }
 }
 

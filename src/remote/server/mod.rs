@@ -4,7 +4,6 @@ mod greeting;
 mod link;
 mod lookups;
 mod relay;
-mod reservations;
 mod tasks;
 mod watchers;
 
@@ -15,13 +14,12 @@ use bytes::Bytes;
 
 use self::greeting::RefusedLink;
 use self::link::MemberLink;
-use self::reservations::Reservations;
 use super::Link;
 use crate::api::{Access, Store};
 use crate::backend::Backend;
 use crate::error::Error;
 use crate::membership::MAX_NAME_BYTES;
-use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use crate::sync::atomic::{AtomicU64, AtomicUsize};
 
 /// Serves the [clients](crate::client) of a node. Created by
 /// [`Node::client_server`](crate::Node::client_server).
@@ -50,8 +48,6 @@ struct ClientServerShared {
     backend: Arc<dyn Backend>,
     /// An unrestricted handle.
     store: Store,
-    reservations: Reservations,
-    last_link: AtomicU64,
     /// The number of open links.
     links: AtomicU64,
     /// The number and the size of the pending requests of all links whose clients read.
@@ -63,16 +59,8 @@ struct ClientServerShared {
 impl ClientServer {
     pub(crate) fn new(backend: Arc<dyn Backend>) -> Self {
         let store = Store::new(Arc::clone(&backend));
-        let (reservations, last_link, links, pending, confirming_since) = Default::default();
-        let shared = ClientServerShared {
-            backend,
-            store,
-            reservations,
-            last_link,
-            links,
-            pending,
-            confirming_since,
-        };
+        let (links, pending, confirming_since) = Default::default();
+        let shared = ClientServerShared { backend, store, links, pending, confirming_since };
         Self { shared: Arc::new(shared) }
     }
 
@@ -90,7 +78,6 @@ impl ClientServer {
         }
         let name = Bytes::copy_from_slice(name.as_bytes());
         Link::new(MemberLink::new(ServedClient {
-            number: self.shared.last_link.fetch_add(1, Ordering::Relaxed),
             owns_all_leases: access.owns_all_leases(),
             store: self
                 .shared
@@ -122,8 +109,6 @@ impl fmt::Debug for ClientServer {
 
 /// What the requests of one link share.
 struct ServedClient {
-    /// The number of the link on this member.
-    number: u64,
     name: Bytes,
     owns_all_leases: bool,
     /// A handle with the access of the client.

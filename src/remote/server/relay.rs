@@ -33,12 +33,9 @@ impl ServedClient {
         let (name, owns_all_leases) = (self.name.clone(), self.owns_all_leases);
         restriction.client =
             Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark });
-        let (mut max_keys, mut _reservation) = (usize::MAX, None);
+        let mut max_keys = usize::MAX;
         match &mut command {
             Command::Txn(txn) => max_keys = limit_pages(txn),
-            Command::Take(take) => {
-                _reservation = self.server.reservations.take(self.number, &take.queue);
-            }
             Command::Grant { ttl, .. } => {
                 let min_ttl = self.store.limits().min_ttl.as_millis();
                 *ttl = (*ttl).max(u64::try_from(min_ttl).unwrap_or(*ttl));

@@ -3,15 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
 
-use super::{CompareCondition, MAX_DEPTH, MAX_ITEMS, OpCommand, PutCommand, TxnCommand};
+use super::{
+    CompareCondition, DeleteCommand, MAX_DEPTH, MAX_ITEMS, OpCommand, PutCommand, TxnCommand,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
 use crate::mvcc::KeyRange;
+use crate::state_machine::queue::{JobChange, JobCommand, check_plain_write};
 
 impl PutCommand {
-    /// Checks that the key is not empty and that the options do not contradict each other.
+    /// Checks the key, and that the options do not contradict each other.
     pub fn check(&self) -> Result<()> {
         KeyRange::check_key(&self.key)?;
+        check_plain_write(&self.key)?;
         if self.ignore_value && !self.value.is_empty() {
             let len = self.value.len();
             let text = format!(
@@ -26,6 +30,14 @@ impl PutCommand {
             return Err(Error::invalid(text));
         }
         Ok(())
+    }
+}
+
+impl DeleteCommand {
+    /// Checks the range. One key of a queue is refused, whereas a wider range skips such keys.
+    pub fn check(&self) -> Result<()> {
+        self.range.check()?;
+        self.range.single().map_or(Ok(()), check_plain_write)
     }
 }
 
@@ -76,8 +88,11 @@ impl TxnCommand {
             match op {
                 OpCommand::Range(query) => query.check()?,
                 OpCommand::Put(put) => put.check()?,
-                OpCommand::Delete(delete) => delete.range.check()?,
-                OpCommand::Enqueue(enqueue) => KeyRange::key(enqueue.queue.clone()).check()?,
+                OpCommand::Delete(delete) => delete.check()?,
+                OpCommand::Job(JobCommand { change: JobChange::Clear, .. }) => {
+                    return Err(Error::invalid("a transaction cannot clear a queue"));
+                }
+                OpCommand::Job(job) => job.check()?,
                 OpCommand::Txn(txn) => {
                     let Some(depth) = depth.checked_sub(1) else {
                         let text = format!("transactions nested too deeply (limit {MAX_DEPTH})");
@@ -163,7 +178,7 @@ fn write_set(ops: &[OpCommand]) -> Result<WriteSet<'_>, DuplicateWrite<'_>> {
     for op in ops {
         let mut writes = WriteSet::default();
         match op {
-            OpCommand::Range(_) | OpCommand::Enqueue(_) => {}
+            OpCommand::Range(_) | OpCommand::Job(_) => {}
             OpCommand::Put(put) => drop(writes.puts.insert(put.key.as_ref())),
             OpCommand::Delete(delete) => writes.add_delete(&delete.range),
             OpCommand::Txn(txn) => {

@@ -41,7 +41,7 @@ pub(super) use self::stub_values::StubValues;
 
 use bytes::Bytes;
 
-use super::queue::EnqueueCommand;
+use super::queue::{JobCommand, JobOutcome};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{DeferredRange, KeyRange, KeyValue, Query, RangePage};
 
@@ -103,8 +103,7 @@ pub enum OpCommand {
     Delete(DeleteCommand),
     /// Nested up to [`MAX_DEPTH`] levels.
     Txn(TxnCommand),
-    /// Becomes a put before the transaction starts (`queue.rs`).
-    Enqueue(EnqueueCommand),
+    Job(JobCommand),
 }
 
 /// A condition on a key, or on every key in a range.
@@ -175,29 +174,41 @@ pub enum OpCommandResponse {
         prev: Vec<KeyValue>,
     },
     Txn(TxnCommandResponse),
+    Job(JobOutcome),
 }
 
 impl TxnCommand {
     /// Rebuilds the full response from the revision and the branch that a dedup window recorded.
     ///
-    /// Returns `None` unless the branch contains only puts that do not return the previous pair.
+    /// Returns `None` unless the branch contains only [plain](OpCommand::is_plain) operations.
     pub(super) fn rebuild_response(
         &self,
         recorded: &TxnCommandResponse,
     ) -> Option<TxnCommandResponse> {
         let TxnCommandResponse { revision, succeeded, .. } = *recorded;
-        let put = |op: &OpCommand| {
-            op.is_plain_put().then_some(OpCommandResponse::Put { revision, prev: None })
+        let mut position = 0_u16;
+        let rebuild = |op: &OpCommand| match op {
+            _ if !op.is_plain() => None,
+            OpCommand::Job(job) => {
+                let outcome = JobOutcome { revision, position, has_changed: true };
+                position = position.wrapping_add(job.new_job().is_some().into());
+                Some(OpCommandResponse::Job(outcome))
+            }
+            _ => Some(OpCommandResponse::Put { revision, prev: None }),
         };
-        let responses = self.branch(succeeded).iter().map(put).collect::<Option<_>>()?;
+        let responses = self.branch(succeeded).iter().map(rebuild).collect::<Option<_>>()?;
         Some(TxnCommandResponse { revision, succeeded, responses })
     }
 }
 
 impl OpCommand {
-    /// Returns whether the operation is a put whose response has only the revision.
-    pub(super) fn is_plain_put(&self) -> bool {
-        matches!(self, Self::Put(PutCommand { prev: false, .. }) | Self::Enqueue(_))
+    /// Returns whether the response to the operation follows from its revision.
+    pub(super) fn is_plain(&self) -> bool {
+        match self {
+            Self::Put(put) => !put.prev,
+            Self::Job(job) => job.always_changes(),
+            _ => false,
+        }
     }
 }
 
@@ -222,12 +233,18 @@ impl TxnCommand {
     pub(super) fn for_each_lease(&self, visit: &mut dyn FnMut(LeaseId)) {
         for op in self.success.iter().chain(&self.failure) {
             match op {
-                OpCommand::Put(PutCommand { lease, .. })
-                | OpCommand::Enqueue(EnqueueCommand { lease, .. }) => visit(*lease),
+                OpCommand::Put(put) => visit(put.lease),
                 OpCommand::Txn(nested) => nested.for_each_lease(visit),
-                OpCommand::Range(_) | OpCommand::Delete(_) => {}
+                OpCommand::Range(_) | OpCommand::Delete(_) | OpCommand::Job(_) => {}
             }
         }
+    }
+
+    pub(super) fn changes_jobs(&self) -> bool {
+        self.success.iter().chain(&self.failure).any(|op| match op {
+            OpCommand::Txn(nested) => nested.changes_jobs(),
+            other => matches!(other, OpCommand::Job(_)),
+        })
     }
 
     fn branch(&self, succeeded: bool) -> &[OpCommand] {

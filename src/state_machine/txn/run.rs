@@ -1,5 +1,10 @@
 //! Validating and running a transaction.
 
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
 use super::decide::{Decision, DecisionStep, PlanError};
 use super::{
     DeleteCommand, OpCommand, OpCommandResponse, PutCommand, StubValues, TxnCommand,
@@ -7,8 +12,10 @@ use super::{
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{KeyValue, Mvcc, MvccView, Query, ReadError};
+use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, ReadError};
 use crate::state_machine::lease::LeaseTable;
+use crate::state_machine::queue::{JobContext, JobStep};
+use crate::state_machine::reserved::protected_prefix;
 use crate::state_machine::unfinished::{ChangeStep, LOOKUP_COST};
 use crate::state_machine::{AttributeTable, CommandResponse, Rejection};
 
@@ -62,6 +69,8 @@ pub(in super::super) struct DeleteProgress {
     pub(in super::super) prev: Vec<KeyValue>,
     /// Whether to discard the previous pairs, because no caller on this member waits for them.
     skips_prev: bool,
+    /// The part of the range after the reserved keys that were skipped last.
+    rest: Option<KeyRange>,
 }
 
 impl DeleteProgress {
@@ -71,34 +80,77 @@ impl DeleteProgress {
 }
 
 impl DeleteCommand {
-    /// Deletes keys until the step is full. Returns whether no live key is left in the range.
+    /// Deletes keys until the step is full. Returns whether no key is left to delete.
     pub(in super::super) fn run(
         &self,
         step: &mut ChangeStep<'_>,
         progress: &mut DeleteProgress,
     ) -> bool {
-        let (before, is_complete) = step.delete(&self.range);
-        progress.count += before.len() as u64;
-        if self.prev && !progress.skips_prev {
-            progress.prev.extend(before);
+        loop {
+            let range = progress.rest.as_ref().unwrap_or(&self.range);
+            let skipped = self.find_protected(range, step);
+            let until_skipped = skipped.as_ref().map(|it| (range.start()..it.start()).into());
+            let (before, is_complete) = step.delete(until_skipped.as_ref().unwrap_or(range));
+            progress.count += before.len() as u64;
+            if self.prev && !progress.skips_prev {
+                progress.prev.extend(before);
+            }
+            let next = skipped.as_ref().filter(|_| is_complete).and_then(KeyRange::end);
+            let Some(next) = next.map(Bytes::copy_from_slice) else { return is_complete };
+            progress.rest = Some(match self.range.end() {
+                Some(end) if end <= &next[..] => return true,
+                Some(end) => (&next[..]..end).into(),
+                None => KeyRange::starting_at(next),
+            });
+            step.count_examined(2 * LOOKUP_COST);
+            if step.is_full() {
+                return false;
+            }
         }
-        is_complete
+    }
+
+    /// Returns the next keys to skip, if the step can reach them.
+    fn find_protected(&self, range: &KeyRange, step: &ChangeStep<'_>) -> Option<KeyRange> {
+        if range.single().is_some() {
+            return None;
+        }
+        let (mut found, mut left) = (None, step.changes_left());
+        let walk = step.view().for_each_live(range, None, |record| {
+            found = protected_prefix(self.range.start(), record.key()).map(KeyRange::prefix);
+            left = left.saturating_sub(1);
+            if found.is_some() || left == 0 {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        });
+        walk.expect("only the writer replaces the tree");
+        found
     }
 }
 
 impl TxnCommand {
     /// Checks that the chosen branches can run: step 2 of the module documentation.
-    fn validate(
-        &self,
+    ///
+    /// `enqueued` counts the enqueues so far, by their queues.
+    fn validate<'t>(
+        &'t self,
         path: &mut impl Iterator<Item = bool>,
         view: &MvccView<'_>,
         check_lease: LeaseCheck<'_>,
+        enqueued: &mut BTreeMap<&'t Bytes, u64>,
     ) -> Result<(), PlanError> {
         self.branch(path.next() == Some(true)).iter().try_for_each(|op| match op {
             OpCommand::Range(query) => validate_read(query, view),
             OpCommand::Put(put) => Ok(put.validate(view, check_lease)?),
-            OpCommand::Delete(_) | OpCommand::Enqueue(_) => Ok(()),
-            OpCommand::Txn(txn) => txn.validate(path, view, check_lease),
+            OpCommand::Delete(_) => Ok(()),
+            OpCommand::Job(job) => {
+                let added = enqueued.entry(&job.queue).or_default();
+                job.validate(view, *added)?;
+                *added += u64::from(job.new_job().is_some());
+                Ok(())
+            }
+            OpCommand::Txn(txn) => txn.validate(path, view, check_lease, enqueued),
         })
     }
 }
@@ -114,6 +166,8 @@ pub(in super::super) struct TxnRun {
     branches: Vec<RunningBranch>,
     /// The deletion that the last entry did not complete.
     deletion: Option<(DeleteCommand, DeleteProgress)>,
+    /// The number of enqueues so far. A transaction has at most 65,536 operations.
+    enqueues: u16,
     with_responses: bool,
 }
 
@@ -128,7 +182,7 @@ impl TxnRun {
     /// Prepares a transaction. Without `with_responses`, it skips reads and returns no responses.
     pub(in super::super) fn new(txn: TxnCommand, with_responses: bool) -> Self {
         let (undecided, path) = (Some((txn, Decision::default())), Vec::new().into_iter());
-        Self { undecided, path, branches: Vec::new(), deletion: None, with_responses }
+        Self { undecided, path, branches: Vec::new(), deletion: None, enqueues: 0, with_responses }
     }
 
     /// Continues the transaction. Returns the response if it is complete or rejected.
@@ -139,6 +193,7 @@ impl TxnRun {
     pub(in super::super) fn run(
         &mut self,
         step: &mut ChangeStep<'_>,
+        jobs: &mut JobContext<'_>,
         attributes: &AttributeTable,
         values: &mut StubValues,
     ) -> Result<Option<CommandResponse>> {
@@ -157,7 +212,7 @@ impl TxnRun {
             self.path = decision.path.into_iter();
             self.enter(txn, &step.view())?;
         }
-        Ok(self.run_ops(step)?.map(CommandResponse::Txn))
+        Ok(self.run_ops(step, jobs)?.map(CommandResponse::Txn))
     }
 
     /// Runs a trial of the next step, which may examine `budget` keys. See `stub_values.rs`.
@@ -177,7 +232,11 @@ impl TxnRun {
     }
 
     /// Runs more operations: step 3 of the module documentation.
-    fn run_ops(&mut self, step: &mut ChangeStep<'_>) -> Result<Option<TxnCommandResponse>> {
+    fn run_ops(
+        &mut self,
+        step: &mut ChangeStep<'_>,
+        jobs: &mut JobContext<'_>,
+    ) -> Result<Option<TxnCommandResponse>> {
         loop {
             if let Some((delete, mut progress)) = self.deletion.take() {
                 if step.is_full() || !delete.run(step, &mut progress) {
@@ -199,13 +258,18 @@ impl TxnRun {
             } else if step.is_full() {
                 return Ok(None);
             } else if let Some(op) = branch.ops.next() {
-                self.run_op(op, step)?;
+                self.run_op(op, step, jobs)?;
             }
         }
     }
 
-    fn run_op(&mut self, op: OpCommand, step: &mut ChangeStep<'_>) -> Result<()> {
-        if matches!(op, OpCommand::Range(_) | OpCommand::Delete(_)) {
+    fn run_op(
+        &mut self,
+        op: OpCommand,
+        step: &mut ChangeStep<'_>,
+        jobs: &mut JobContext<'_>,
+    ) -> Result<()> {
+        if matches!(op, OpCommand::Range(_) | OpCommand::Delete(_) | OpCommand::Job(_)) {
             step.count_examined(LOOKUP_COST);
         }
         match op {
@@ -222,7 +286,11 @@ impl TxnRun {
                 self.deletion = Some((delete, DeleteProgress::new(self.with_responses)));
             }
             OpCommand::Txn(txn) => self.enter(txn, &step.view())?,
-            OpCommand::Enqueue(_) => return Err(Error::corrupt("an item of a queue has no key")),
+            OpCommand::Job(job) => {
+                let outcome = JobStep::new(step, jobs).run(&job, self.enqueues);
+                self.enqueues = self.enqueues.wrapping_add(job.new_job().is_some().into());
+                self.respond(|| Some(OpCommandResponse::Job(outcome)));
+            }
         }
         Ok(())
     }
@@ -271,7 +339,8 @@ fn plan(
     step.count_examined(step.keys_left() - budget);
     if is_decided {
         let check_lease = |key: &[u8], id| step.check_lease(key, id);
-        txn.validate(&mut decision.path.iter().copied(), &step.view(), &check_lease)?;
+        let path = &mut decision.path.iter().copied();
+        txn.validate(path, &step.view(), &check_lease, &mut BTreeMap::new())?;
     }
     Ok(is_decided)
 }

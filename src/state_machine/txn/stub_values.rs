@@ -114,7 +114,7 @@ impl TxnCommand {
             match op {
                 OpCommand::Put(put) => values.want_kept(put, view),
                 OpCommand::Txn(nested) => nested.want_kept(path, view, values),
-                OpCommand::Range(_) | OpCommand::Delete(_) | OpCommand::Enqueue(_) => {}
+                OpCommand::Range(_) | OpCommand::Delete(_) | OpCommand::Job(_) => {}
             }
         }
     }

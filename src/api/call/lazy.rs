@@ -1,0 +1,57 @@
+//! A call with several steps that also has options.
+
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use super::{Call, polled_after_completion};
+use crate::error::Result;
+
+type MakeCall<O, T> = Box<dyn FnOnce(O) -> Call<T> + Send>;
+
+/// Collects options, and creates a [`Call`] from them when it is first polled.
+pub(crate) struct LazyCall<O, T> {
+    /// `None` after the call was created.
+    unstarted: Option<(O, MakeCall<O, T>)>,
+    timeout: Option<Duration>,
+    call: Option<Call<T>>,
+}
+
+impl<O, T> LazyCall<O, T> {
+    pub(crate) fn new(options: O, make: impl FnOnce(O) -> Call<T> + Send + 'static) -> Self {
+        Self { unstarted: Some((options, Box::new(make))), timeout: None, call: None }
+    }
+
+    pub(crate) fn change_options(&mut self, change: impl FnOnce(&mut O)) {
+        if let Some((options, _)) = &mut self.unstarted {
+            change(options);
+        }
+    }
+
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = Some(timeout);
+    }
+
+    pub(crate) fn wait(&mut self) -> Result<T> {
+        self.start().take().ok_or_else(polled_after_completion)?.wait()
+    }
+
+    pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<T>> {
+        Pin::new(self.start().as_mut().ok_or_else(polled_after_completion)?).poll(context)
+    }
+
+    fn start(&mut self) -> &mut Option<Call<T>> {
+        if let Some((options, make)) = self.unstarted.take() {
+            self.call = Some(Call { timeout: self.timeout, ..make(options) });
+        }
+        &mut self.call
+    }
+}
+
+impl<O: fmt::Debug, T> fmt::Debug for LazyCall<O, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let options = self.unstarted.as_ref().map(|(options, _)| options);
+        f.debug_struct("LazyCall").field("options", &options).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,310 @@
+//! Claiming a job: waiting for a ready one, the write, and what a dropped call leaves behind.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::job::{HeldClaim, Job, panic_reason};
+use super::{Queue, millis, short_millis};
+use crate::api::call::{
+    Call, CallContext, FromResponse, LazyCall, MethodCall, PlainMethod, impl_call, on_response,
+};
+use crate::api::kv::{encode_command, write_error};
+use crate::api::{KeyRange, Session, SessionRef, Store, map_missing_lease, run_fenced};
+use crate::backend::{Lookup, Request};
+use crate::coordination::role::StopSignal;
+use crate::error::{Error, Result};
+use crate::state_machine::queue::{
+    ClaimCommand, JobChange, JobCommand, JobPart, JobState, RetryPolicy,
+};
+use crate::state_machine::{Command, CommandResponse};
+
+impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
+    /// Claims the first ready job, after waiting until there is one: see [`Claim`].
+    ///
+    /// Most programs use [`work`](Self::work) instead, which also keeps a session open.
+    pub fn claim(&self, session: &Session) -> Claim<Job<T>> {
+        self.claim_call(session, "a job was ready", async |mut consumer, context| {
+            consumer.next(&context).await
+        })
+    }
+
+    /// Claims the first ready job, or returns `None` if there is none: see [`Claim`].
+    ///
+    /// The result is linearizable. The call writes nothing if no job is ready.
+    pub fn try_claim(&self, session: &Session) -> Claim<Option<Job<T>>> {
+        self.claim_call(session, "the attempt completed", async |mut consumer, context| {
+            consumer.try_next(&context).await
+        })
+    }
+
+    fn claim_call<R, F: Future<Output = Result<R>> + Send + 'static>(
+        &self,
+        session: &Session,
+        goal: &'static str,
+        claim: impl FnOnce(Consumer<T>, CallContext) -> F + Send + 'static,
+    ) -> Claim<R> {
+        let (queue, session_ref) = (self.clone(), SessionRef::new(&self.store, session));
+        let call = LazyCall::new(ClaimOptions::default(), move |options| {
+            let store = queue.store.clone();
+            let steps = async move |context: CallContext| {
+                let (session_ref, store) = (session_ref?, context.store.clone());
+                let consumer = Consumer::new(queue, session_ref.clone(), options, None)?;
+                session_ref.run(run_fenced(&store, claim(consumer, context))).await
+            };
+            Call::new(&store, steps).waits_until(goal)
+        });
+        Claim { call }
+    }
+}
+
+/// A request that claims a job, created by [`Queue::claim`] and [`Queue::try_claim`].
+///
+/// The claim lasts until the [`Job`] ends it, at the latest with the session. The options become
+/// part of the claim, so the cluster applies them even if this process dies.
+///
+/// The request can be dropped at any time. A job that was being claimed is then released, which
+/// costs no attempt. So a loop that always drops the request sooner than a write commits receives
+/// no job: create the request before the loop, and poll it through `&mut`.
+///
+/// # Errors
+///
+/// - [`is_lost`](Error::is_lost) if the session ends
+/// - [`is_timeout`](Error::is_timeout) after a [`timeout`](Self::timeout), which applies to the
+///   whole wait
+/// - [`is_invalid`](Error::is_invalid) if an option is out of range, or if the session belongs to
+///   another node or scope
+/// - the errors of [`Delete`](crate::kv::Delete)
+///
+/// No job stays claimed after an error.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
+/// let job = store.queue("jobs").claim(&session).max_attempts(3).await?;
+/// println!("attempt {} of {}", job.attempt(), job.value_str()?);
+/// job.ack().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct Claim<R> {
+    call: LazyCall<ClaimOptions, R>,
+}
+
+impl_call!(Claim<R> -> R);
+
+/// Defines the options of claims, for a type with the method `change_claims`.
+macro_rules! claim_options {
+    () => {
+        /// Sets the number of failed attempts after which a job is dead. The default is 20.
+        ///
+        /// It must be at least 1.
+        pub fn max_attempts(self, attempts: u16) -> Self {
+            self.change_claims(|options| options.max_attempts = attempts)
+        }
+
+        /// Sets the delay after the first failure of a job, and the delay up to which it doubles.
+        ///
+        /// The defaults are a second and an hour, and the limit is 49 days. Jitter shortens each
+        /// delay by up to a half.
+        pub fn backoff(self, first: Duration, max: Duration) -> Self {
+            self.change_claims(|options| options.backoff = (first, max))
+        }
+
+        /// Counts a job as failed if its claim has not ended after `limit`, which is above zero.
+        ///
+        /// By default there is no limit, so a job that hangs is held as long as its process runs.
+        /// A long job can [extend](crate::queue::Job::extend) its limit.
+        pub fn time_limit(self, limit: Duration) -> Self {
+            self.change_claims(|options| options.time_limit = Some(limit))
+        }
+    };
+}
+
+pub(super) use claim_options;
+
+impl<R> Claim<R> {
+    claim_options!();
+
+    fn change_claims(mut self, change: impl FnOnce(&mut ClaimOptions)) -> Self {
+        self.call.change_options(change);
+        self
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClaimOptions {
+    pub(super) max_attempts: u16,
+    pub(super) backoff: (Duration, Duration),
+    pub(super) time_limit: Option<Duration>,
+}
+
+impl Default for ClaimOptions {
+    fn default() -> Self {
+        let RetryPolicy { max_attempts, first_backoff, max_backoff } = RetryPolicy::default();
+        let backoff = [first_backoff, max_backoff].map(|it| Duration::from_millis(it.into()));
+        Self { max_attempts, backoff: backoff.into(), time_limit: None }
+    }
+}
+
+impl ClaimOptions {
+    fn policy(&self) -> Result<RetryPolicy> {
+        let Self { max_attempts, backoff: (first, max), time_limit } = *self;
+        let problem = if max_attempts == 0 {
+            "max_attempts is 0 (minimum 1)".to_owned()
+        } else if first > max {
+            format!("the first backoff is {first:?}, above its maximum of {max:?}")
+        } else if time_limit == Some(Duration::ZERO) {
+            "the time limit is zero: for no limit, leave the option out".to_owned()
+        } else {
+            let max_backoff = short_millis("backoff", max)?;
+            let first_backoff = short_millis("backoff", first)?;
+            return Ok(RetryPolicy { max_attempts, first_backoff, max_backoff });
+        };
+        Err(Error::invalid(problem))
+    }
+}
+
+/// Claims one job after the other with a session.
+pub(super) struct Consumer<T: ?Sized> {
+    queue: Queue<T>,
+    session_ref: SessionRef,
+    /// The command without its tag.
+    command: ClaimCommand,
+    /// The signal of the worker that this consumer belongs to.
+    stop: Option<StopSignal>,
+    /// Whether the last claim has left ready jobs, so that the next one need not wait.
+    expects_job: bool,
+}
+
+impl<T: ?Sized> Consumer<T> {
+    /// Fails if an option is invalid or the handle lacks the access, also while no job is ready.
+    pub(super) fn new(
+        queue: Queue<T>,
+        session_ref: SessionRef,
+        options: ClaimOptions,
+        stop: Option<StopSignal>,
+    ) -> Result<Self> {
+        let command = ClaimCommand {
+            queue: queue.directory()?,
+            lease: session_ref.lease(),
+            tag: 0,
+            time_limit: options.time_limit.map_or(0, millis),
+            policy: options.policy()?,
+        };
+        command.check()?;
+        queue.store.scope().check_command(&Command::Claim(command.clone()))?;
+        Ok(Self { queue, session_ref, command, stop, expects_job: false })
+    }
+
+    /// Waits for a job, and claims it.
+    pub(super) async fn next(&mut self, context: &CallContext) -> Result<Job<T>> {
+        loop {
+            if !self.expects_job {
+                let wait = Request::lookup(Lookup::AwaitJob(self.command.queue.clone()));
+                context.store.start(wait, Duration::MAX)?.await?;
+            }
+            if let Some(job) = self.claim(context).await? {
+                return Ok(job);
+            }
+        }
+    }
+
+    async fn try_next(&mut self, context: &CallContext) -> Result<Option<Job<T>>> {
+        let store = &context.store;
+        let ready = JobPart::State(JobState::Ready).prefix(&self.command.queue);
+        let ready = KeyRange::prefix(store.scope().strip_key(&ready));
+        self.expects_job = context.run(store.range(ready).count_only()).await?.count > 0;
+        while self.expects_job {
+            if let Some(job) = self.claim(context).await? {
+                return Ok(Some(job));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Proposes one claim. Returns `None` if no job was ready, or if the job was undecodable.
+    async fn claim(&mut self, context: &CallContext) -> Result<Option<Job<T>>> {
+        self.expects_job = false;
+        let mut pending = PendingClaim::new(&context.store, &self.command)?;
+        let (token, claimed) = match pending.complete(context).await? {
+            CommandResponse::Claimed { job: None, .. } => return Ok(None),
+            CommandResponse::Claimed { revision, job: Some(job) } => (revision, job),
+            other => return Err(map_missing_lease(write_error("claim", other))),
+        };
+        let claim = HeldClaim::new(&context.store, self.session_ref.clone(), &claimed, token)?;
+        pending.unclaim = None;
+        self.expects_job = claimed.has_more;
+        let decode = AssertUnwindSafe(|| (self.queue.decode)(claimed.value.value()));
+        let reason = match catch_unwind(decode) {
+            Ok(Ok(value)) => {
+                return Ok(Some(Job::new(value, Arc::new(claim), &claimed, self.stop.clone())));
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(panic) => panic_reason(&*panic),
+        };
+        claim.fail_in_background(&reason);
+        Ok(None)
+    }
+}
+
+/// The write that claims a job. Unless the caller takes the job over, dropping this releases it.
+struct PendingClaim {
+    call: MethodCall<PlainMethod<CommandResponse, true>>,
+    /// `None` if there is no claim to release.
+    unclaim: Option<Command>,
+    has_claimed: bool,
+}
+
+impl PendingClaim {
+    fn new(store: &Store, command: &ClaimCommand) -> Result<Self> {
+        store.check_pending_deletions()?;
+        let (queue, lease, tag) = (command.queue.clone(), command.lease, store.unique_tag());
+        let payload =
+            encode_command(store, &Command::Claim(ClaimCommand { tag, ..command.clone() }))?;
+        let unclaim = Command::Job(JobCommand { queue, change: JobChange::Unclaim { lease, tag } });
+        let call = MethodCall::new(store, PlainMethod::new(Request::Write(payload)));
+        Ok(Self { call, unclaim: Some(unclaim), has_claimed: false })
+    }
+
+    async fn complete(&mut self, context: &CallContext) -> Result<CommandResponse> {
+        let result = self.call.complete(context).await;
+        self.has_claimed = has_claimed(&result);
+        if !self.has_claimed {
+            self.unclaim.take().into_iter().for_each(|it| release(self.call.store(), it, &result));
+        }
+        result
+    }
+}
+
+impl Drop for PendingClaim {
+    fn drop(&mut self) {
+        let (Some(unclaim), store) = (self.unclaim.take(), self.call.store().clone()) else {
+            return;
+        };
+        if self.has_claimed {
+            store.write_in_background(unclaim);
+        } else if let Some(receiver) = self.call.take_receiver() {
+            on_response(self.call.store(), receiver, move |result| {
+                // A backend that has ended no longer renews the lease, so the claim expires.
+                let Ok(result) = result else { return };
+                release(&store, unclaim, &result.and_then(CommandResponse::from_response));
+            });
+        }
+    }
+}
+
+fn has_claimed(result: &Result<CommandResponse>) -> bool {
+    matches!(result, Ok(CommandResponse::Claimed { job: Some(_), .. }))
+}
+
+/// Releases the claim that a write has made, or may still make.
+fn release(store: &Store, unclaim: Command, result: &Result<CommandResponse>) {
+    match result {
+        _ if has_claimed(result) => store.write_in_background(unclaim),
+        Ok(CommandResponse::Claimed { .. }) => {}
+        Err(error) if !error.is_unknown() => {}
+        _ => store.write_after_pending(unclaim),
+    }
+}

@@ -1,0 +1,431 @@
+//! A claimed job, and the ways in which its claim ends.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::{change_jobs, millis};
+use crate::api::call::{Call, CallContext, Notice, impl_call, unexpected_response};
+use crate::api::{Compare, Fence, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text};
+use crate::coordination::role::{StopSignal, run_unless};
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+use crate::state_machine::Command;
+use crate::state_machine::queue::{
+    ClaimRef, ClaimedJob, JobChange, JobCommand, JobKey, JobPart, JobState, MAX_REASON_BYTES,
+    SHORT_REASON_BYTES,
+};
+use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+/// A claimed job. No other worker receives it while the claim is valid.
+///
+/// [`Queue::work`](super::Queue::work) passes it to the work, and ends the claim according to the
+/// result, unless the work has ended it. After [`Queue::claim`](super::Queue::claim), end the claim
+/// with one of these calls:
+///
+/// | call | the job | attempts |
+/// |---|---|---|
+/// | [`ack`](Self::ack) | is done | |
+/// | [`fail`](Self::fail), or dropping the job | is tried again after its backoff, or is dead | one |
+/// | [`reject`](Self::reject) | is dead | one |
+/// | [`release`](Self::release), [`postpone`](Self::postpone) | is ready again, now or later | none |
+///
+/// The claim is *lost* if its time limit passes, its session ends or the job is cancelled. Another
+/// worker may then have the job. These calls and all writes through [`store`](Self::store) then
+/// change nothing, and fail with [`is_lost`](Error::is_lost).
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let worker = store.queue("orders").work(async |job| {
+///     let Ok(order) = job.value_str() else { return job.reject("the order is no text").await };
+///     // The put and the ack commit together, so the put takes effect exactly once.
+///     job.ack().then(store.put(format!("shipped/{}", job.id()), order)).await?;
+///     Ok(())
+/// });
+/// worker.await
+/// # }
+/// ```
+#[must_use = "if unused, the job fails immediately"]
+pub struct Job<T: ?Sized = [u8]> {
+    value: Box<T>,
+    attempt: u32,
+    priority: u16,
+    pub(super) claim: Arc<HeldClaim>,
+    stop: StopSignal,
+}
+
+impl Job {
+    /// Returns the value as text.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](Error::is_undecodable) if the value is not valid UTF-8.
+    pub fn value_str(&self) -> Result<&str> {
+        decode_text(&self.value, format_args!("the job \"{}\"", self.id()))
+    }
+}
+
+impl<T: ?Sized> Job<T> {
+    pub(super) fn new(
+        value: Box<T>,
+        claim: Arc<HeldClaim>,
+        claimed: &ClaimedJob,
+        stop: Option<StopSignal>,
+    ) -> Self {
+        let (attempt, priority) = (u32::from(claimed.attempts) + 1, claimed.priority);
+        Self { value, attempt, priority, claim, stop: stop.unwrap_or_default() }
+    }
+
+    /// Returns the value that was enqueued.
+    pub fn value(&self) -> &T {
+        &self.value
+    }
+
+    /// Returns the id, which is the same in all attempts.
+    pub fn id(&self) -> &str {
+        &self.claim.id
+    }
+
+    /// Returns the number of this attempt: 1, plus the number of failures so far.
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Returns the [priority](super::Enqueue::priority).
+    pub fn priority(&self) -> u16 {
+        self.priority
+    }
+
+    /// Returns the fencing token. Each later claim has a greater one, also with the same session.
+    pub fn token(&self) -> Revision {
+        self.claim.fence.token()
+    }
+
+    /// Returns a [fenced](crate::lock::LockGuard::store) handle, which writes only during the claim.
+    ///
+    /// Another attempt repeats such writes. To write exactly once, use [`Ack::then`].
+    pub fn store(&self) -> &Store {
+        &self.claim.store
+    }
+
+    /// Returns whether the claim has ended, as far as this process and its member know.
+    pub fn is_lost(&self) -> bool {
+        self.claim.fence.is_lost()
+    }
+
+    /// Waits until the claim has ended.
+    pub fn lost(&self) -> Notice {
+        self.claim.fence.lost()
+    }
+
+    /// Returns the time until which the session of the claim is valid without another renewal.
+    ///
+    /// A time limit or a cancellation can end the claim earlier.
+    pub fn valid_until(&self) -> Instant {
+        self.claim.fence.valid_until()
+    }
+
+    /// Returns whether the work should end soon: its worker stops, or the claim has ended.
+    pub fn is_stopping(&self) -> bool {
+        self.stop.is_raised() || self.is_lost()
+    }
+
+    /// Waits until the work [should end](Self::is_stopping).
+    pub fn stopping(&self) -> Notice {
+        let (stop, lost) = (self.stop.clone(), self.lost());
+        Notice::new(
+            self.store(),
+            async move { run_unless(stop.raised(), lost).await.unwrap_or(()) },
+        )
+    }
+
+    /// Deletes the job, because it is done: see [`Ack`].
+    pub fn ack(&self) -> Ack {
+        let claim = Arc::clone(&self.claim);
+        let txn = claim.store.txn().then(Op::of_job(claim.command(JobChange::Ack(claim.to_ref()))));
+        Ack { call: AckCall { claim, txn, ending: None } }
+    }
+
+    /// Counts a failed attempt. The job is tried again after its backoff, or is dead.
+    ///
+    /// The queue keeps the first 1,024 bytes of the last `reason`.
+    ///
+    /// # Errors
+    ///
+    /// [`is_lost`](Error::is_lost) if the claim has ended, and the errors of
+    /// [`Put`](crate::kv::Put).
+    pub fn fail(&self, reason: impl fmt::Display) -> Call<()> {
+        self.end(self.claim.failure(&reason.to_string(), false))
+    }
+
+    /// Makes the job a dead letter at once, because no further attempt can succeed.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`fail`](Self::fail).
+    pub fn reject(&self, reason: impl fmt::Display) -> Call<()> {
+        self.end(self.claim.failure(&reason.to_string(), true))
+    }
+
+    /// Makes the job ready again at its old position, without an attempt.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`fail`](Self::fail).
+    pub fn release(&self) -> Call<()> {
+        self.postpone(Duration::ZERO)
+    }
+
+    /// Makes the job ready again after `delay`, without an attempt and without a backoff.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`fail`](Self::fail).
+    pub fn postpone(&self, delay: Duration) -> Call<()> {
+        self.end(JobChange::Release { claim: self.claim.to_ref(), delay: millis(delay) })
+    }
+
+    /// Lets the time limit of the claim end `limit` from now, whether or not it had one.
+    ///
+    /// A long job can call this after each step, so that it fails only if it makes no progress.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`fail`](Self::fail).
+    pub fn extend(&self, limit: Duration) -> Call<()> {
+        let (claim, time_limit) = (Arc::clone(&self.claim), millis(limit).max(1));
+        Call::new(self.store(), async move |context| {
+            let change = JobChange::Extend { claim: claim.to_ref(), time_limit };
+            change_jobs(&context, claim.queue.clone(), change).await.map(drop)
+        })
+    }
+
+    fn end(&self, change: JobChange) -> Call<()> {
+        HeldClaim::end(&self.claim, change)
+    }
+}
+
+impl<T: ?Sized> fmt::Debug for Job<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut job = f.debug_struct("Job");
+        job.field("id", &self.id()).field("attempt", &self.attempt).field("token", &self.token());
+        job.finish_non_exhaustive()
+    }
+}
+
+/// A claim of this process. If it is dropped before it has ended, the job fails.
+pub(super) struct HeldClaim {
+    pub(super) fence: Arc<Fence>,
+    /// The fenced handle.
+    store: Store,
+    /// The directory of the queue, with the prefix of the scope.
+    queue: Bytes,
+    id: String,
+    /// The number of pending requests that end the claim.
+    ending: AtomicUsize,
+    /// Whether this process has ended the claim, or has left that to its backend.
+    has_ended: AtomicBool,
+}
+
+/// Counts a request that ends a claim, until it is dropped.
+struct PendingEnd(Arc<HeldClaim>);
+
+impl HeldClaim {
+    /// Takes over a claim. After an error, the claim is unchanged.
+    pub(super) fn new(
+        store: &Store,
+        session_ref: SessionRef,
+        claimed: &ClaimedJob,
+        token: Revision,
+    ) -> Result<Self> {
+        let (job, _) = JobKey::parse(claimed.value.key()).ok_or_else(unexpected_response)?;
+        let key = store.scope().strip_key(&job.of(JobPart::State(JobState::Claimed)));
+        let fence = Arc::new(Fence::new(store, session_ref, key, token)?);
+        Ok(Self {
+            store: fence.fenced_store(),
+            fence,
+            queue: Bytes::copy_from_slice(job.queue),
+            id: String::from_utf8_lossy(job.id).into_owned(),
+            ending: AtomicUsize::new(0),
+            has_ended: AtomicBool::new(false),
+        })
+    }
+
+    /// Returns a call that ends the claim with `change`.
+    pub(super) fn end(self: &Arc<Self>, change: JobChange) -> Call<()> {
+        let claim = Arc::clone(self);
+        // A deposed leader must be able to let go.
+        let is_release = matches!(change, JobChange::Release { delay: 0, .. });
+        let store = if is_release { self.store.unfenced() } else { self.store.clone() };
+        Call::new(&store, async move |context: CallContext| {
+            let _ending = PendingEnd::new(&claim);
+            if !change_jobs(&context, claim.queue.clone(), change).await? {
+                claim.fence.mark_removed();
+                return Err(claim.fence.lost_error());
+            }
+            claim.mark_ended();
+            Ok(())
+        })
+    }
+
+    /// Ends the claim without waiting, unless this process has ended it already.
+    pub(super) fn end_in_background(&self, change: impl FnOnce() -> JobChange) {
+        if !self.mark_ended() {
+            self.store.write_in_background(Command::Job(self.command(change())));
+        }
+    }
+
+    /// Counts a failure without waiting. It shortens the reason, so that a full store accepts it.
+    pub(super) fn fail_in_background(&self, reason: &str) {
+        self.end_in_background(|| self.failure(truncate(reason, SHORT_REASON_BYTES), false));
+    }
+
+    /// Records the end. Returns whether it was recorded before.
+    fn mark_ended(&self) -> bool {
+        let had_ended = self.has_ended.swap(true, Ordering::SeqCst);
+        self.fence.mark_removed();
+        had_ended
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether this process has ended the claim, or is about to.
+    pub(super) fn is_ending(&self) -> bool {
+        self.ending.load(Ordering::SeqCst) > 0 || self.has_ended()
+    }
+
+    pub(super) fn to_ref(&self) -> ClaimRef {
+        let (token, lease) = (self.fence.token(), self.fence.session_ref.lease());
+        ClaimRef { id: Bytes::copy_from_slice(self.id.as_bytes()), token, lease }
+    }
+
+    pub(super) fn failure(&self, reason: &str, is_permanent: bool) -> JobChange {
+        let reason = Bytes::copy_from_slice(truncate(reason, MAX_REASON_BYTES).as_bytes());
+        JobChange::Fail { claim: self.to_ref(), reason, is_permanent }
+    }
+
+    fn command(&self, change: JobChange) -> JobCommand {
+        JobCommand { queue: self.queue.clone(), change }
+    }
+}
+
+impl Drop for HeldClaim {
+    fn drop(&mut self) {
+        self.fail_in_background("the job was dropped before it was acknowledged");
+    }
+}
+
+impl PendingEnd {
+    fn new(claim: &Arc<HeldClaim>) -> Self {
+        claim.ending.fetch_add(1, Ordering::SeqCst);
+        Self(Arc::clone(claim))
+    }
+}
+
+impl Drop for PendingEnd {
+    fn drop(&mut self) {
+        self.0.ending.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// Returns the longest beginning of `text` with at most `max_bytes`.
+fn truncate(text: &str, max_bytes: usize) -> &str {
+    let mut parts = (0..=max_bytes.min(text.len())).rev().filter_map(|end| text.get(..end));
+    parts.next().unwrap_or_default()
+}
+
+/// Returns the reason for the failure of a job that has panicked.
+pub(super) fn panic_reason(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    format!("panicked: {}", text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message"))
+}
+
+/// A request that deletes a finished job, created by [`Job::ack`].
+///
+/// The response contains the responses to the operations that were added with [`then`](Self::then).
+///
+/// # Errors
+///
+/// [`is_lost`](Error::is_lost) if the claim has ended. Another worker may then have the job, and
+/// the added operations had no effect. Otherwise the errors of [`Txn`], after which the claim
+/// continues.
+///
+/// ```no_run
+/// # async fn example(job: quorate::queue::Job) -> quorate::Result<()> {
+/// use quorate::{Compare, Op};
+///
+/// let ack = job.ack().when(Compare::exists("orders/7")).then(Op::put("shipped/7", "yes"));
+/// if !ack.await?.succeeded() {
+///     job.reject("the order no longer exists").await?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct Ack {
+    call: AckCall,
+}
+
+struct AckCall {
+    claim: Arc<HeldClaim>,
+    txn: Txn,
+    ending: Option<PendingEnd>,
+}
+
+impl Ack {
+    /// Adds conditions, like [`Txn::when`].
+    ///
+    /// If a condition does not hold, the request changes nothing, and the claim continues.
+    /// [`TxnResponse::succeeded`] then returns `false`.
+    pub fn when(mut self, conditions: impl IntoIterator<Item = Compare>) -> Self {
+        self.call.txn = self.call.txn.when(conditions);
+        self
+    }
+
+    /// Adds operations that commit only together with the ack, like [`Txn::then`].
+    ///
+    /// So they take effect exactly once, however often the job is delivered.
+    pub fn then(mut self, ops: impl IntoOps) -> Self {
+        self.call.txn = self.call.txn.then(ops);
+        self
+    }
+}
+
+impl AckCall {
+    fn set_timeout(&mut self, timeout: Duration) {
+        self.txn.call.set_timeout(timeout);
+    }
+
+    fn wait(&mut self) -> Result<TxnResponse> {
+        self.ending = Some(PendingEnd::new(&self.claim));
+        let result = self.txn.call.wait();
+        self.finish(result)
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<TxnResponse>> {
+        self.ending.get_or_insert_with(|| PendingEnd::new(&self.claim));
+        self.txn.call.poll(context).map(|result| self.finish(result))
+    }
+
+    fn finish(&mut self, result: Result<TxnResponse, Error>) -> Result<TxnResponse> {
+        if result.as_ref().is_ok_and(TxnResponse::succeeded) {
+            self.claim.mark_ended();
+        }
+        self.ending = None;
+        result
+    }
+}
+
+impl_call!(Ack -> TxnResponse);
+
+impl fmt::Debug for Ack {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Ack").field(&self.call.claim.id).finish()
+    }
+}

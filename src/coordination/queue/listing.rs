@@ -1,0 +1,254 @@
+//! Counting and listing the jobs of a queue, with ordinary reads of their keys.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+
+use super::Queue;
+use crate::api::call::{Call, CallContext, LazyCall, impl_call};
+use crate::api::{KeyRange, KeyValue, Op};
+use crate::backend::{Lookup, Request};
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState};
+
+const DEFAULT_LIMIT: usize = 100;
+const MAX_LIMIT: usize = 1000;
+
+/// The numbers of the jobs of a queue at one revision, returned by [`Queue::counts`].
+///
+/// ```no_run
+/// # async fn example(jobs: quorate::queue::Queue) -> quorate::Result<()> {
+/// let counts = jobs.counts().await?;
+/// println!("{} jobs are left, and {} are dead", counts.len(), counts.dead);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JobCounts {
+    /// The jobs that wait for the end of their delay or their backoff.
+    pub delayed: u64,
+    /// The jobs that wait for a worker.
+    pub ready: u64,
+    /// The jobs that workers have.
+    pub claimed: u64,
+    /// The dead letters.
+    pub dead: u64,
+}
+
+impl JobCounts {
+    /// Returns the length of the queue: the number of its delayed, ready and claimed jobs.
+    pub fn len(&self) -> u64 {
+        self.delayed.saturating_add(self.ready).saturating_add(self.claimed)
+    }
+
+    /// Returns whether no job is delayed, ready or claimed.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+/// The state of a job, returned by [`Queue::list`] and [`Queue::info`].
+///
+/// Spans are measured by the clock of the cluster. That clock stands still without a majority, and
+/// while there is neither a lease nor a job with a deadline.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JobInfo {
+    /// The id that was chosen or generated.
+    pub id: String,
+    /// Where the job is on its way.
+    pub state: JobState,
+    /// The [priority](super::Enqueue::priority).
+    pub priority: u16,
+    /// The number of failed attempts.
+    pub failures: u16,
+    /// The reason for the last failure. `None` if there was none, or if the job is done.
+    pub last_error: Option<String>,
+    /// How long the job has been in its state. For a claimed job, this is the age of the claim.
+    pub age: Duration,
+    /// The rest of the delay, of the time limit of the claim, or of the id window.
+    pub remaining: Option<Duration>,
+}
+
+impl<T: ?Sized> Queue<T> {
+    /// Counts the jobs in each state, with one linearizable read in logarithmic time.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Get`](crate::kv::Get).
+    pub fn counts(&self) -> Call<JobCounts> {
+        self.read(async |reader| {
+            let states = [JobState::Delayed, JobState::Ready, JobState::Claimed, JobState::Dead];
+            let ops = states.map(|state| Op::range(reader.range(state)).count_only());
+            let read = reader.context.run(reader.context.store.txn().then(ops)).await?;
+            let count = |index| read.range(index).map(|range| range.count);
+            Ok(JobCounts {
+                delayed: count(0)?,
+                ready: count(1)?,
+                claimed: count(2)?,
+                dead: count(3)?,
+            })
+        })
+    }
+
+    /// Lists the jobs in one state: see [`ListJobs`].
+    pub fn list(&self, state: JobState) -> ListJobs {
+        let queue = self.untyped();
+        let call = LazyCall::new((None, DEFAULT_LIMIT), move |(after, limit)| {
+            queue.read(async move |reader| reader.list(state, after, limit).await)
+        });
+        ListJobs { call }
+    }
+
+    /// Returns the state of a job, or `None` if the id is not in use. The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Get`](crate::kv::Get).
+    pub fn info(&self, id: impl Into<String>) -> Call<Option<JobInfo>> {
+        let id = id.into();
+        self.read(async move |reader| {
+            let job = JobKey { queue: &reader.queue, id: id.as_bytes() };
+            let ops = JobState::ALL.map(|state| Op::get(job.of(JobPart::State(state))));
+            let read = reader.context.run(reader.context.store.txn().then(ops)).await?;
+            let found = (0..JobState::ALL.len()).filter_map(|at| read.get(at).ok()?.kv.clone());
+            Ok(reader.describe(found.collect(), read.header.revision).await?.pop())
+        })
+    }
+
+    /// Returns the value of a job that is not done. The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](Error::is_undecodable), and the errors of [`Get`](crate::kv::Get).
+    pub fn value(&self, id: impl Into<String>) -> Call<Option<Box<T>>>
+    where
+        T: 'static,
+    {
+        let (id, decode) = (id.into(), self.decode);
+        self.read(async move |reader| {
+            let key = JobKey { queue: &reader.queue, id: id.as_bytes() }.of(JobPart::Value);
+            let found = reader.context.run(reader.context.store.get(key)).await?.kv;
+            found.map(|kv| decode(kv.value())).transpose()
+        })
+    }
+
+    fn read<R, F: Future<Output = Result<R>> + Send + 'static>(
+        &self,
+        steps: impl FnOnce(QueueReader) -> F + Send + 'static,
+    ) -> Call<R> {
+        let queue = self.directory().map(|queue| self.store.scope().strip_key(&queue));
+        // The transactions of a fenced handle are writes.
+        Call::new(&self.store.unfenced(), async move |context| {
+            steps(QueueReader { context, queue: queue? }).await
+        })
+    }
+}
+
+/// A request that lists the jobs in one state, created by [`Queue::list`].
+///
+/// It returns up to 100 jobs in the order of their ids, all at one revision. Generated ids are in
+/// the order in which the jobs were enqueued.
+///
+/// # Errors
+///
+/// [`is_invalid`](Error::is_invalid) if the limit is out of range, and the errors of
+/// [`RangeRead`](crate::kv::RangeRead).
+///
+/// ```no_run
+/// # async fn example(jobs: quorate::queue::Queue) -> quorate::Result<()> {
+/// use quorate::queue::JobState;
+///
+/// let mut page = jobs.list(JobState::Dead).await?;
+/// while let Some(last) = page.last() {
+///     page.iter().for_each(|job| println!("{}: {:?}", job.id, job.last_error));
+///     page = jobs.list(JobState::Dead).after(&last.id).await?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct ListJobs {
+    call: LazyCall<(Option<String>, usize), Vec<JobInfo>>,
+}
+
+impl_call!(ListJobs -> Vec<JobInfo>);
+
+impl ListJobs {
+    /// Lists only the jobs whose ids come after `id`.
+    pub fn after(mut self, id: impl Into<String>) -> Self {
+        self.call.change_options(|options| options.0 = Some(id.into()));
+        self
+    }
+
+    /// Sets the maximum number of jobs, from 1 to 1,000.
+    pub fn limit(mut self, jobs: usize) -> Self {
+        self.call.change_options(|options| options.1 = jobs);
+        self
+    }
+}
+
+/// Reads the keys of one queue.
+struct QueueReader {
+    context: CallContext,
+    /// The directory without the prefix of the scope.
+    queue: Bytes,
+}
+
+impl QueueReader {
+    fn range(&self, state: JobState) -> KeyRange {
+        KeyRange::prefix(JobPart::State(state).prefix(&self.queue))
+    }
+
+    async fn list(
+        &self,
+        state: JobState,
+        after: Option<String>,
+        limit: usize,
+    ) -> Result<Vec<JobInfo>> {
+        if !(1..=MAX_LIMIT).contains(&limit) {
+            return Err(Error::invalid(format!(
+                "cannot list {limit} jobs (limit 1 to {MAX_LIMIT})"
+            )));
+        }
+        let (all, first) =
+            (self.range(state), after.map(|id| format!("{id}\0")).unwrap_or_default());
+        let start = [all.start(), first.as_bytes()].concat();
+        let rest = &start[..]..all.end().expect("the range of a state has an end");
+        let page = self.context.run(self.context.store.range(rest).limit(limit)).await?;
+        self.describe(page.kvs, page.header.revision).await
+    }
+
+    /// Converts the records that were read at `revision`.
+    async fn describe(&self, records: Vec<KeyValue>, revision: Revision) -> Result<Vec<JobInfo>> {
+        let now: u64 = self.context.submit(Request::lookup(Lookup::Clock)).await?;
+        try_join_all(records.iter().map(|kv| self.describe_one(kv, revision, now))).await
+    }
+
+    async fn describe_one(&self, kv: &KeyValue, revision: Revision, now: u64) -> Result<JobInfo> {
+        let Some((job, JobPart::State(state))) = JobKey::parse(kv.key()) else {
+            return Err(crate::api::call::unexpected_response());
+        };
+        let (record, mut last_error) = (JobRecord::of(kv), None);
+        if record.attempts > 0 {
+            let read = self.context.store.get(job.of(JobPart::Error)).at(revision).serializable();
+            let found = self.context.run(read).await?.kv;
+            last_error = found.map(|kv| String::from_utf8_lossy(kv.value()).into_owned());
+        }
+        Ok(JobInfo {
+            id: String::from_utf8_lossy(job.id).into_owned(),
+            state,
+            priority: record.order.priority,
+            failures: record.attempts,
+            last_error,
+            age: Duration::from_millis(now.saturating_sub(record.since)),
+            remaining: record
+                .deadline(state)
+                .map(|at| Duration::from_millis(at.saturating_sub(now))),
+        })
+    }
+}

@@ -1,0 +1,100 @@
+//! The order of the ready jobs, the deadlines and the claims: a pure function of the records.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
+use crate::ids::LeaseId;
+use crate::mvcc::KeyValue;
+
+/// See the module documentation. Each entry has one live key, so the quota bounds the index too.
+#[derive(Debug, Default)]
+pub struct JobIndex {
+    /// The ids of the ready jobs of each queue. No set is empty.
+    ready: BTreeMap<Bytes, BTreeSet<(JobOrder, Box<[u8]>)>>,
+    /// The keys of the records that have a deadline.
+    deadlines: BTreeSet<(u64, Box<[u8]>)>,
+    /// The keys of the claims by their leases and tags.
+    claims: BTreeSet<((LeaseId, u32), Box<[u8]>)>,
+    /// The number of jobs that have become ready since [`take_arrivals`](Self::take_arrivals), for
+    /// the queues in `ready`. It is local to this member, and affects no command.
+    arrivals: BTreeMap<Bytes, usize>,
+}
+
+impl JobIndex {
+    /// Adds a live key, if it is the record of a job.
+    pub(in crate::state_machine) fn add_restored(&mut self, kv: &KeyValue) {
+        self.insert(kv.key(), &JobRecord::of(kv), kv.lease());
+    }
+
+    pub(super) fn insert(&mut self, key: &[u8], record: &JobRecord, lease: LeaseId) {
+        let Some((job, JobPart::State(state))) = JobKey::parse(key) else { return };
+        self.deadlines.extend(record.deadline(state).map(|deadline| (deadline, key.into())));
+        self.claims.extend(claim_tag(state, record).map(|tag| ((lease, tag), key.into())));
+        if state == JobState::Ready {
+            let known = self.ready.get_key_value(job.queue).map(|(queue, _)| queue.clone());
+            let queue = known.unwrap_or_else(|| Bytes::copy_from_slice(job.queue));
+            *self.arrivals.entry(queue.clone()).or_default() += 1;
+            self.ready.entry(queue).or_default().insert((record.order, job.id.into()));
+        }
+    }
+
+    /// Removes a key that is no longer live. Returns its record, if it had one.
+    pub(super) fn remove(&mut self, kv: &KeyValue) -> Option<JobRecord> {
+        let key = kv.key();
+        let Some((job, JobPart::State(state))) = JobKey::parse(key) else { return None };
+        let record = JobRecord::of(kv);
+        if let Some(deadline) = record.deadline(state) {
+            self.deadlines.remove(&(deadline, key.into()));
+        }
+        if let Some(tag) = claim_tag(state, &record) {
+            self.claims.remove(&((kv.lease(), tag), key.into()));
+        }
+        if state == JobState::Ready {
+            let ready = self.ready.get_mut(job.queue).expect("a ready job is in the index");
+            ready.remove(&(record.order, job.id.into()));
+            if ready.is_empty() {
+                self.ready.remove(job.queue);
+                self.arrivals.remove(job.queue);
+            }
+        }
+        Some(record)
+    }
+
+    /// Returns the queues in which jobs have become ready since the last call, with their number.
+    pub fn take_arrivals(&mut self) -> BTreeMap<Bytes, usize> {
+        std::mem::take(&mut self.arrivals)
+    }
+
+    pub fn ready_count(&self, queue: &[u8]) -> usize {
+        self.ready.get(queue).map_or(0, BTreeSet::len)
+    }
+
+    /// Returns the id of the job that the next claim receives.
+    pub fn first_ready(&self, queue: &[u8]) -> Option<&[u8]> {
+        self.ready.get(queue)?.first().map(|(_, id)| &**id)
+    }
+
+    /// Returns the earliest deadline, and the key of its record.
+    pub(in crate::state_machine) fn first_deadline(&self) -> Option<(u64, &[u8])> {
+        self.deadlines.first().map(|(deadline, key)| (*deadline, &**key))
+    }
+
+    /// Returns the key of the claim that a request has made.
+    pub(super) fn find_claim(&self, lease: LeaseId, tag: u32) -> Option<&[u8]> {
+        let next = self.claims.range(((lease, tag), Box::default())..).next();
+        next.filter(|(found, _)| *found == (lease, tag)).map(|(_, key)| &**key)
+    }
+}
+
+impl PartialEq for JobIndex {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { ready, deadlines, claims, arrivals: _ } = self;
+        (ready, deadlines, claims) == (&other.ready, &other.deadlines, &other.claims)
+    }
+}
+
+fn claim_tag(state: JobState, record: &JobRecord) -> Option<u32> {
+    record.claim.filter(|_| state == JobState::Claimed).map(|(tag, _)| tag)
+}

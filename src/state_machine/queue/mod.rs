@@ -1,0 +1,266 @@
+//! Job queues: the commands that move a job from one state to the next.
+//!
+//! ```text
+//!   enqueue ─► delayed ─► ready ─► claimed ─► done
+//!                 ▲         ▲         │
+//!                 │         └─────────┤ released, or its session was closed: no attempt
+//!                 └───────────────────┤ failed, time limit, session expired: one attempt
+//!                                     └─► dead, after the last attempt or a permanent failure
+//! ```
+//!
+//! A job consists of reserved keys (`record.rs`): its value, which is written once, and a small
+//! record under the name of its state. A transition deletes one record and puts another one
+//! (`step.rs`). So callers count, list and watch jobs with ordinary reads, and snapshots, backups
+//! and hashes need to know nothing about them. The order of the ready jobs and the deadlines are in
+//! an index, which is derived from the records (`index.rs`).
+//!
+//! A consumer does not choose its job. The state machine claims the first ready one, so claims
+//! never conflict. The record of a claim has the lease of the consumer's session, and its create
+//! revision is the token of the claim.
+//!
+//! # Invariants
+//!
+//! - A job is in exactly one state, and each transition is part of one entry.
+//! - Only these commands, ticks and the ends of leases change the keys of a queue.
+//! - No transition reads or copies the value, and the records are so small that they stay in
+//!   memory.
+//! - A claim contains its retry policy, and the jitter is a hash, so all members decide alike.
+
+mod index;
+mod record;
+mod step;
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+
+pub use self::index::JobIndex;
+pub use self::record::{JobKey, JobPart, JobRecord, JobState, RetryPolicy};
+pub(super) use self::step::{JobContext, JobStep};
+use super::lease::MAX_TTL_MS;
+use super::reserved::ReservedKind;
+use crate::codec::impl_encode;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{LeaseId, Revision};
+use crate::mvcc::KeyValue;
+
+/// The maximum length of the directory of a queue, which includes its scope and its name.
+const MAX_DIRECTORY_BYTES: usize = 4096;
+
+pub const MAX_ID_BYTES: usize = 256;
+
+/// The maximum length of the reason for a failure.
+pub const MAX_REASON_BYTES: usize = 1024;
+
+/// The length of a reason that even a full store accepts.
+pub const SHORT_REASON_BYTES: usize = 128;
+
+/// The first character of generated ids, and of no other id.
+const GENERATED_ID_PREFIX: u8 = b'~';
+
+/// The number of keys that one [`JobChange::Clear`] removes, each with the rest of its job.
+pub const CLEARED_KEYS: usize = 256;
+
+/// A request that changes the jobs of a queue. It can be an operation of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobCommand {
+    /// The directory of the queue, with its scope.
+    pub queue: Bytes,
+    pub change: JobChange,
+}
+
+/// What a [`JobCommand`] does. All spans are in milliseconds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JobChange {
+    /// Adds a job, unless its id is in use.
+    Enqueue(NewJob),
+    /// Deletes a claimed job. Like the next two, it is rejected if the claim has ended.
+    Ack(ClaimRef),
+    /// Counts an attempt. The job is tried again after its backoff, or is dead.
+    Fail { claim: ClaimRef, reason: Bytes, is_permanent: bool },
+    /// Lets the time limit of a claim end this long from now.
+    Extend { claim: ClaimRef, time_limit: u64 },
+    /// Ends a claim without an attempt, if the claim still exists.
+    Release { claim: ClaimRef, delay: u64 },
+    /// Releases the claim of a [`ClaimCommand`] whose response was lost.
+    Unclaim { lease: LeaseId, tag: u32 },
+    /// Deletes a job that is not done.
+    Cancel { id: Bytes },
+    /// Makes a dead or delayed job ready. A dead one has all its attempts again.
+    Retry { id: Bytes },
+    /// Deletes some of the jobs: see [`CLEARED_KEYS`]. It is no operation of a transaction.
+    Clear,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NewJob {
+    /// If this is empty, the state machine [generates](generated_id) an id.
+    pub id: Bytes,
+    pub value: Bytes,
+    pub priority: u16,
+    pub delay: u64,
+    /// How long the id stays in use after the job is done.
+    pub id_window: u32,
+    /// The job is rejected if the queue has this many jobs that are delayed, ready or claimed.
+    pub max_len: Option<u64>,
+}
+
+/// Identifies one claim of a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimRef {
+    pub id: Bytes,
+    pub token: Revision,
+    pub lease: LeaseId,
+}
+
+/// A request that claims the first ready job of a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimCommand {
+    pub queue: Bytes,
+    /// Never 0.
+    pub lease: LeaseId,
+    /// Distinguishes this request from the others with the lease.
+    pub tag: u32,
+    /// In milliseconds, or 0 for no limit.
+    pub time_limit: u64,
+    pub policy: RetryPolicy,
+}
+
+/// The response to a [`JobCommand`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JobOutcome {
+    /// The revision of the change, or the current one if nothing has changed.
+    pub revision: Revision,
+    /// The number of enqueues that the transaction has run before this operation.
+    pub position: u16,
+    pub has_changed: bool,
+}
+
+/// The job in the response to a [`ClaimCommand`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimedJob {
+    /// Its key ends with the id.
+    pub value: KeyValue,
+    pub priority: u16,
+    /// The number of failed attempts before this one.
+    pub attempts: u16,
+    /// Whether the queue has further ready jobs.
+    pub has_more: bool,
+}
+
+impl_encode!(struct JobCommand { queue, change });
+impl_encode!(enum JobChange {
+    1: Enqueue(job),
+    2: Ack(claim),
+    3: Fail { claim, reason, is_permanent },
+    4: Extend { claim, time_limit },
+    5: Release { claim, delay },
+    6: Unclaim { lease, tag },
+    7: Cancel { id },
+    8: Retry { id },
+    9: Clear,
+});
+impl_encode!(struct NewJob { id, value, priority, delay, id_window, max_len });
+impl_encode!(struct ClaimRef { id, token, lease });
+impl_encode!(struct ClaimCommand { queue, lease, tag, time_limit, policy });
+impl_encode!(struct JobOutcome { revision, position, has_changed });
+impl_encode!(struct ClaimedJob { value, priority, attempts, has_more });
+
+impl JobCommand {
+    /// Checks the directory, and the limits of the id, the reason and the spans.
+    pub fn check(&self) -> Result<()> {
+        check_directory(&self.queue)?;
+        match &self.change {
+            JobChange::Enqueue(NewJob { id, delay, .. }) => {
+                if id.first() == Some(&GENERATED_ID_PREFIX) {
+                    let id = id[..id.len().min(MAX_ID_BYTES)].escape_ascii();
+                    return Err(Error::invalid(format!(
+                        "the id \"{id}\" begins with \"~\", which marks generated ids: choose \
+                         another one"
+                    )));
+                }
+                check_len("id of a job", id, MAX_ID_BYTES).and(check_span("delay", *delay))
+            }
+            JobChange::Fail { reason, .. } => check_len("reason", reason, MAX_REASON_BYTES),
+            JobChange::Extend { time_limit, .. } => check_span("time limit", *time_limit),
+            JobChange::Release { delay, .. } => check_span("delay", *delay),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether the outcome of the command follows from the fact that it was applied.
+    pub(super) fn always_changes(&self) -> bool {
+        match &self.change {
+            JobChange::Enqueue(job) => job.id.is_empty(),
+            JobChange::Ack(_) | JobChange::Fail { .. } | JobChange::Extend { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// Returns the new job, if the command enqueues one.
+    pub fn new_job(&self) -> Option<&NewJob> {
+        if let JobChange::Enqueue(job) = &self.change { Some(job) } else { None }
+    }
+
+    /// Returns the lease, if all that the command can do is to give up a claim of that lease.
+    pub(super) fn released_lease(&self) -> Option<LeaseId> {
+        match self.change {
+            JobChange::Release { claim: ClaimRef { lease, .. }, delay: 0 }
+            | JobChange::Fail { claim: ClaimRef { lease, .. }, is_permanent: false, .. }
+            | JobChange::Unclaim { lease, .. } => Some(lease),
+            _ => None,
+        }
+    }
+}
+
+impl ClaimCommand {
+    pub fn check(&self) -> Result<()> {
+        if self.lease == LeaseId::new(0) {
+            return Err(Error::invalid("a claim needs a lease"));
+        }
+        check_directory(&self.queue).and(check_span("time limit", self.time_limit))
+    }
+}
+
+/// Returns the id of a job that was enqueued without one. No id is ever generated twice.
+pub fn generated_id(revision: Revision, position: u16) -> String {
+    let (prefix, revision) = (char::from(GENERATED_ID_PREFIX), revision.get());
+    match position {
+        0 => format!("{prefix}{revision:016x}"),
+        _ => format!("{prefix}{revision:016x}-{position:04x}"),
+    }
+}
+
+/// Fails unless `queue` is the directory of a queue.
+pub fn check_directory(queue: &[u8]) -> Result<()> {
+    check_len("name of a queue, with its scope,", queue, MAX_DIRECTORY_BYTES)?;
+    if ReservedKind::Queue.split(queue).is_some_and(|(_, rest)| rest.is_empty()) {
+        return Ok(());
+    }
+    let queue = queue.escape_ascii();
+    Err(Error::invalid(format!("\"{queue}\" is no queue: its scope must not be a reserved key")))
+}
+
+/// Fails if a put or a deletion of this key would change a queue.
+pub fn check_plain_write(key: &[u8]) -> Result<()> {
+    if ReservedKind::Queue.split(key).is_none() {
+        return Ok(());
+    }
+    let key = key[..key.len().min(MAX_DIRECTORY_BYTES)].escape_ascii();
+    Err(Error::invalid(format!("the key \"{key}\" belongs to a queue: use the calls of the queue")))
+}
+
+fn check_len(what: &str, bytes: &[u8], limit: usize) -> Result<()> {
+    if bytes.len() <= limit {
+        return Ok(());
+    }
+    let text = format!("the {what} is too long: {} bytes (limit {limit})", bytes.len());
+    Err(Error::new(ErrorKind::TooLarge, text))
+}
+
+fn check_span(what: &str, millis: u64) -> Result<()> {
+    if millis <= MAX_TTL_MS {
+        return Ok(());
+    }
+    Err(Error::invalid(format!("the {what} is too long: {millis} ms (limit {MAX_TTL_MS})")))
+}

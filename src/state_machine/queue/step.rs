@@ -1,0 +1,283 @@
+//! The transitions of jobs. Each one makes up to three changes, in logarithmic time.
+
+use bytes::Bytes;
+
+use super::index::JobIndex;
+use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
+use super::{
+    CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobOutcome, NewJob,
+    generated_id,
+};
+use crate::ids::LeaseId;
+use crate::mvcc::{KeyRange, KeyValue, MvccView, Query};
+use crate::state_machine::Rejection;
+use crate::state_machine::unfinished::ChangeStep;
+
+const NO_LEASE: LeaseId = LeaseId::new(0);
+
+/// The reasons for the failures that the state machine detects.
+const TIME_LIMIT_PASSED: &[u8] = b"the time limit of the claim has passed";
+const SESSION_EXPIRED: &[u8] = b"the session of the worker has expired";
+const VALUE_MISSING: &[u8] = b"the job has no value";
+
+/// What the transitions of one command need besides the store.
+pub(in crate::state_machine) struct JobContext<'a> {
+    pub(in crate::state_machine) index: &'a mut JobIndex,
+    /// The time of the lease clock when the command began.
+    pub(in crate::state_machine) now: u64,
+}
+
+/// Changes the keys of jobs, and keeps the index equal to them.
+pub(in crate::state_machine) struct JobStep<'s, 'a> {
+    step: &'s mut ChangeStep<'a>,
+    index: &'s mut JobIndex,
+    now: u64,
+}
+
+impl<'s, 'a> JobStep<'s, 'a> {
+    pub(in crate::state_machine) fn new(
+        step: &'s mut ChangeStep<'a>,
+        jobs: &'s mut JobContext<'_>,
+    ) -> Self {
+        Self { step, index: jobs.index, now: jobs.now }
+    }
+
+    /// Runs a [valid](JobCommand::validate) command. `position` counts the enqueues before it.
+    pub(in crate::state_machine) fn run(
+        &mut self,
+        command: &JobCommand,
+        position: u16,
+    ) -> JobOutcome {
+        let queue = &command.queue[..];
+        let has_changed = match &command.change {
+            JobChange::Enqueue(job) => self.enqueue(queue, job, position),
+            JobChange::Cancel { id } => self.cancel(JobKey { queue, id }),
+            JobChange::Retry { id } => self.retry(JobKey { queue, id }),
+            JobChange::Clear => self.clear(queue),
+            JobChange::Unclaim { lease, tag } => {
+                let key = self.index.find_claim(*lease, *tag).filter(|it| it.starts_with(queue));
+                key.map(Vec::from).map(|key| self.end_with_lease(&key, false)).is_some()
+            }
+            JobChange::Ack(claim)
+            | JobChange::Fail { claim, .. }
+            | JobChange::Extend { claim, .. }
+            | JobChange::Release { claim, .. } => {
+                let (job, found) = (claim.job(queue), claim.find(queue, &self.step.view()));
+                found.map(|kv| self.change_claim(job, &kv, &command.change)).is_some()
+            }
+        };
+        JobOutcome { revision: self.step.revision(), position, has_changed }
+    }
+
+    /// Claims the first ready job, if there is one.
+    pub(in crate::state_machine) fn claim(
+        &mut self,
+        command: &ClaimCommand,
+    ) -> Result<Option<ClaimedJob>, Rejection> {
+        let ClaimCommand { ref queue, lease, tag, time_limit, policy } = *command;
+        self.step.check_lease(&JobPart::State(JobState::Claimed).prefix(queue), lease)?;
+        let Some(id) = self.index.first_ready(queue).map(Vec::from) else { return Ok(None) };
+        let job = JobKey { queue, id: &id };
+        let record = self.take(job, JobState::Ready).expect("the index has only live records");
+        let Some(value) = self.step.view().get(&job.of(JobPart::Value)) else {
+            self.fail(job, record, VALUE_MISSING, true);
+            return Ok(None);
+        };
+        let until = if time_limit == 0 { 0 } else { self.now + time_limit };
+        let claimed = JobRecord { since: self.now, until, claim: Some((tag, policy)), ..record };
+        self.put_record(&job.of(JobPart::State(JobState::Claimed)), &claimed, lease);
+        let (priority, attempts) = (record.order.priority, record.attempts);
+        let has_more = self.index.ready_count(queue) > 0;
+        Ok(Some(ClaimedJob { value, priority, attempts, has_more }))
+    }
+
+    /// Handles the jobs whose deadline has passed, until the step is full.
+    pub(in crate::state_machine) fn handle_deadlines(&mut self) {
+        while !self.step.is_full()
+            && let Some((_, key)) = self.index.first_deadline().filter(|(at, _)| *at < self.now)
+        {
+            let key = Vec::from(key);
+            let record = self.delete(key.clone().into()).expect("the index has only live records");
+            match JobKey::parse(&key).expect("the index has only the keys of jobs") {
+                (job, JobPart::State(JobState::Delayed)) => self.put_waiting(job, record, 0),
+                (job, JobPart::State(JobState::Claimed)) => {
+                    self.fail(job, record, TIME_LIMIT_PASSED, false);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Deletes a key of any kind whose lease ends. If it is a claim, its job waits again.
+    pub(in crate::state_machine) fn end_with_lease(&mut self, key: &[u8], has_expired: bool) {
+        let Some(record) = self.delete(Bytes::copy_from_slice(key)) else { return };
+        match JobKey::parse(key) {
+            Some((job, _)) if has_expired => self.fail(job, record, SESSION_EXPIRED, false),
+            Some((job, _)) => self.put_waiting(job, record, 0),
+            None => unreachable!("only the keys of jobs have records"),
+        }
+    }
+
+    fn enqueue(&mut self, queue: &[u8], new: &NewJob, position: u16) -> bool {
+        if new.is_duplicate(queue, &self.step.view()) {
+            return false;
+        }
+        let revision = self.step.change_revision();
+        let generated = new.id.is_empty().then(|| generated_id(revision, position));
+        let job = JobKey { queue, id: generated.as_ref().map_or(&new.id, String::as_bytes) };
+        let order = JobOrder { priority: new.priority, revision, position };
+        // No caller can repeat a generated id.
+        let id_window = if generated.is_some() { 0 } else { new.id_window };
+        self.step.put(&job.of(JobPart::Value), &new.value, NO_LEASE);
+        self.put_waiting(job, JobRecord { order, id_window, ..JobRecord::default() }, new.delay);
+        true
+    }
+
+    fn change_claim(&mut self, job: JobKey<'_>, claim: &KeyValue, change: &JobChange) {
+        if let JobChange::Extend { time_limit, .. } = change {
+            let record = JobRecord { until: self.now + time_limit, ..JobRecord::of(claim) };
+            return self.put_record(claim.key(), &record, claim.lease());
+        }
+        let record = self.take(job, JobState::Claimed).expect("the caller has found the claim");
+        match change {
+            JobChange::Fail { reason, is_permanent, .. } => {
+                self.fail(job, record, reason, *is_permanent);
+            }
+            JobChange::Release { delay, .. } => self.put_waiting(job, record, *delay),
+            _ => self.finish(job, record),
+        }
+    }
+
+    fn finish(&mut self, job: JobKey<'_>, record: JobRecord) {
+        self.delete(job.of(JobPart::Value));
+        if record.attempts > 0 {
+            self.delete(job.of(JobPart::Error));
+        }
+        if record.id_window > 0 {
+            self.put_state(job, JobState::Done, record, self.now + u64::from(record.id_window));
+        }
+    }
+
+    fn fail(&mut self, job: JobKey<'_>, record: JobRecord, reason: &[u8], is_permanent: bool) {
+        let record = JobRecord { attempts: record.attempts.saturating_add(1), ..record };
+        let policy = record.claim.unwrap_or_default().1;
+        self.step.put(&job.of(JobPart::Error), reason, NO_LEASE);
+        if is_permanent || record.attempts >= policy.max_attempts {
+            self.put_state(job, JobState::Dead, record, 0);
+        } else {
+            self.put_waiting(job, record, policy.backoff(&record));
+        }
+    }
+
+    fn cancel(&mut self, job: JobKey<'_>) -> bool {
+        let mut states = JobState::ALL.into_iter().filter(|state| *state != JobState::Done);
+        let Some(record) = states.find_map(|state| self.take(job, state)) else { return false };
+        self.finish(job, JobRecord { id_window: 0, ..record });
+        true
+    }
+
+    fn retry(&mut self, job: JobKey<'_>) -> bool {
+        let dead = self.take(job, JobState::Dead).map(|record| {
+            self.delete(job.of(JobPart::Error));
+            JobRecord { attempts: 0, ..record }
+        });
+        let record = dead.or_else(|| self.take(job, JobState::Delayed));
+        record.map(|record| self.put_waiting(job, record, 0)).is_some()
+    }
+
+    fn clear(&mut self, queue: &[u8]) -> bool {
+        let query = Query { limit: CLEARED_KEYS, ..Query::new(KeyRange::prefix(queue)) };
+        let first = self.step.view().query(&query).expect("the newest state is readable").kvs;
+        for kv in &first {
+            if let Some((job, _)) = JobKey::parse(kv.key()) {
+                self.cancel(job);
+            }
+            self.delete(Bytes::copy_from_slice(kv.key()));
+        }
+        !first.is_empty()
+    }
+
+    /// Makes a job ready after `delay` milliseconds.
+    fn put_waiting(&mut self, job: JobKey<'_>, record: JobRecord, delay: u64) {
+        match delay {
+            0 => self.put_state(job, JobState::Ready, record, 0),
+            _ => self.put_state(job, JobState::Delayed, record, self.now + delay),
+        }
+    }
+
+    fn put_state(&mut self, job: JobKey<'_>, state: JobState, record: JobRecord, until: u64) {
+        let record = JobRecord { since: self.now, until, claim: None, ..record };
+        self.put_record(&job.of(JobPart::State(state)), &record, NO_LEASE);
+    }
+
+    fn put_record(&mut self, key: &[u8], record: &JobRecord, lease: LeaseId) {
+        if let Some(before) = self.step.put(key, &record.encode(), lease) {
+            self.index.remove(&before);
+        }
+        self.index.insert(key, record, lease);
+    }
+
+    /// Deletes and returns the record of a job, if the job is in this state.
+    fn take(&mut self, job: JobKey<'_>, state: JobState) -> Option<JobRecord> {
+        self.delete(job.of(JobPart::State(state)))
+    }
+
+    /// Deletes a key. Returns its record, if it had one.
+    fn delete(&mut self, key: Bytes) -> Option<JobRecord> {
+        let before = self.step.delete(&KeyRange::key(key)).0.pop()?;
+        self.index.remove(&before)
+    }
+}
+
+impl JobCommand {
+    /// Checks everything that can fail, on the state before the command or its transaction.
+    ///
+    /// `added` is the number of jobs that the transaction adds to the queue before this operation.
+    pub(in crate::state_machine) fn validate(
+        &self,
+        view: &MvccView<'_>,
+        added: u64,
+    ) -> Result<(), Rejection> {
+        let queue = &self.queue[..];
+        match &self.change {
+            JobChange::Enqueue(job @ NewJob { max_len: Some(limit), .. }) => {
+                let count = |part: JobPart| {
+                    let all = Query::new(KeyRange::prefix(part.prefix(queue)));
+                    let page = view.query(&Query { count_only: true, ..all });
+                    page.expect("the newest state is readable").count
+                };
+                let dead = count(JobPart::State(JobState::Dead));
+                let len = count(JobPart::Value).saturating_sub(dead) + added;
+                if len >= *limit && !job.is_duplicate(queue, view) {
+                    return Err(Rejection::QueueFull { len, limit: *limit });
+                }
+                Ok(())
+            }
+            JobChange::Ack(claim)
+            | JobChange::Fail { claim, .. }
+            | JobChange::Extend { claim, .. } => {
+                claim.find(queue, view).map(drop).ok_or(Rejection::FenceLost(claim.token))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl NewJob {
+    fn is_duplicate(&self, queue: &[u8], view: &MvccView<'_>) -> bool {
+        let exists = |part| view.get(&JobKey { queue, id: &self.id }.of(part)).is_some();
+        !self.id.is_empty() && (exists(JobPart::Value) || exists(JobPart::State(JobState::Done)))
+    }
+}
+
+impl ClaimRef {
+    fn job<'k>(&'k self, queue: &'k [u8]) -> JobKey<'k> {
+        JobKey { queue, id: &self.id }
+    }
+
+    /// Returns the key of the claim, unless the claim has ended.
+    fn find(&self, queue: &[u8], view: &MvccView<'_>) -> Option<KeyValue> {
+        let found = view.get(&self.job(queue).of(JobPart::State(JobState::Claimed)));
+        found.filter(|kv| (kv.create_revision(), kv.lease()) == (self.token, self.lease))
+    }
+}

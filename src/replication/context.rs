@@ -374,6 +374,22 @@ pub mod tests {
         Context { role, ..Context::new(settings, identity, peers, Instant::default()) }
     }
 
+    /// BST-22
+    #[test]
+    fn a_superseded_host_does_not_take_the_address_of_its_copy() {
+        let mut cx = context();
+        let mut announce = |boot, address: &str| {
+            let (id, boot, address) = (cx.identity.node, BootId::new(boot), address.to_owned());
+            let own = Member { id, boot, address, ..Member::default() };
+            cx.update_peers(&Membership::new([own]));
+            cx.own_address().to_owned()
+        };
+        assert_eq!(announce(2, "before"), "before");
+        assert_eq!(announce(3, "host"), "host");
+        assert_eq!(announce(4, "copy"), "host");
+        assert_eq!(announce(1 << 32 | 3, "copy"), "host");
+    }
+
     /// Removes all outputs, and returns the ids of the requests among them that have a response.
     pub fn take_responses(cx: &mut Context) -> Vec<u64> {
         let outputs = std::iter::from_fn(|| cx.next_output());

@@ -366,23 +366,3 @@ fn a_host_that_a_copy_has_superseded_waits_and_then_takes_its_place_again() {
     it.switch_off("copy").unwrap();
     it.await_voter("c");
 }
-
-/// BST-22. The host still receives the entries that were sent to it during its pause.
-#[test]
-fn a_paused_host_does_not_take_the_address_of_its_copy() {
-    for pause in [ELECTION * 2, ELECTION * 4] {
-        let it = MemberScenario::new(3);
-        it.configure("c", |config| config.address("c")).unwrap();
-        it.restart("c");
-        it.advance(ELECTION);
-        it.await_ready("c");
-        it.pause("c", pause).unwrap();
-        it.start_copy_of_c();
-        let position = it.position("c").unwrap();
-        it.shared.world.lock().notify_damaged(position);
-        it.await_state("c", MemberState::Healing);
-        assert!(it.satisfies("c", |core| core.own_address() == "c"));
-        it.switch_off("copy").unwrap();
-        it.await_voter("c");
-    }
-}

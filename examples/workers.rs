@@ -1,12 +1,12 @@
-//! Several async workers that share the items of a queue. Each item is processed exactly once.
+//! Several async workers that share the jobs of a queue. Each result is stored exactly once.
 //!
 //! ```sh
 //! cargo run --release --features tokio --example workers
 //! ```
 //!
-//! [`work`] is the part to copy. A worker claims an item, processes it, and stores the result in
-//! the transaction that removes the item from the queue. If a worker crashes before that, its
-//! session expires, and another worker receives the item again.
+//! [`square`] and the call of `work` are the parts to copy. A worker stores the result of a job in
+//! the transaction that removes the job from the queue. If a worker crashes before that, its
+//! session expires, and another worker receives the job. A job that fails too often is a dead letter.
 //!
 //! The program uses tokio, but any other async runtime works too. All workers run in this process.
 //! In a real cluster, each of three processes opens a [`Node`] with the same list of members, and
@@ -15,24 +15,17 @@
 
 use std::time::Duration;
 
-use quorate::{Config, KeyRange, LocalNetwork, Node, Op, Store};
+use quorate::queue::{Job, JobState};
+use quorate::{Config, KeyRange, LocalNetwork, Node, Op};
 
 const WORKERS: usize = 4;
 const NUMBERS: u64 = 20;
 
-/// Squares the numbers in the queue until it is empty. Returns how many numbers this worker took.
-async fn work(store: Store) -> quorate::Result<usize> {
-    let session = store.session(Duration::from_secs(10)).await?;
-    let mut count = 0;
-    // `claim` instead of `try_claim` would wait for further items.
-    while let Some(item) = store.queue("numbers").try_claim(&session).await? {
-        let text = item.value_str()?.to_owned();
-        let square = text.parse::<u64>().map_or(0, |number| number * number);
-        item.ack().then(Op::put(format!("squares/{text}"), square.to_string())).await?;
-        count += 1;
-    }
-    session.close().await?;
-    Ok(count)
+/// Stores the square of a number. An error counts as a failed attempt.
+async fn square(job: Job) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let number: u64 = job.value_str()?.parse()?;
+    job.ack().then(Op::put(format!("squares/{number:02}"), (number * number).to_string())).await?;
+    Ok(())
 }
 
 #[tokio::main]
@@ -43,14 +36,31 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
 
     let store = node.store();
+    let jobs = store.queue("numbers");
     for number in 1..=NUMBERS {
-        store.queue("numbers").enqueue(number.to_string()).await?;
+        jobs.enqueue(number.to_string()).await?;
     }
-    let workers: Vec<_> = (0..WORKERS).map(|_| tokio::spawn(work(node.store()))).collect();
-    for (id, worker) in workers.into_iter().enumerate() {
-        println!("worker {id} has processed {} numbers", worker.await??);
+    jobs.enqueue("many").await?;
+
+    let mut workers = Vec::new();
+    for _ in 0..WORKERS {
+        let worker = jobs.work(square).max_attempts(2).time_limit(Duration::from_secs(30));
+        workers.push((worker.handle(), tokio::spawn(worker)));
+    }
+    // A service would run its workers `until` it shuts down.
+    let mut changes = store.watch(..).start()?;
+    while !jobs.counts().await?.is_empty() {
+        changes.next().await.transpose()?;
+    }
+    for (handle, worker) in workers {
+        handle.stop();
+        worker.await??;
     }
 
+    for job in jobs.list(JobState::Dead).await? {
+        let reason = job.last_error.unwrap_or_default();
+        println!("job {} is dead after {} attempts: {reason}", job.id, job.failures);
+    }
     let squares = store.range(KeyRange::prefix("squares/")).await?;
     for kv in &squares.kvs {
         println!("{} = {}", kv.key_str()?, kv.value_str()?);

@@ -5,20 +5,18 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate::client::{LocalConnector, connect};
+use quorate::queue::JobState;
 use quorate::watch::WatchUpdate;
 use quorate::{
     Access, Bytes, Compare, KeyRange, LeaseId, LocalCluster, Op, Result, Revision, Session, Store,
 };
 
-use super::clients::Started;
-use super::closing::begin;
 use super::cluster::{ClusterChecks, TIMEOUT, open, value};
 use super::via::{Via, test_both};
 
 test_both! {
     every_call_outside_the_access_is_denied_and_has_no_effect,
     calls_within_the_access_succeed,
-    a_dropped_dequeue_passes_its_item_to_no_handle_without_access,
     a_lease_gives_no_access_to_other_keys,
     a_nested_handle_never_has_more_access,
     a_write_depends_on_an_attribute,
@@ -39,7 +37,7 @@ fn prefix(prefix: &'static str) -> KeyRange {
     KeyRange::prefix(prefix)
 }
 
-/// Opens a cluster with a key `k` and an item in a queue `q` under each prefix. Returns it with a
+/// Opens a cluster with a key `k` and a job in a queue `q` under each prefix. Returns it with a
 /// handle that may read `r/`, write `w/`, do both with `rw/`, and do nothing with `no/`.
 fn open_restricted(via: Via) -> (LocalCluster, Store) {
     let cluster = open(1);
@@ -47,7 +45,7 @@ fn open_restricted(via: Via) -> (LocalCluster, Store) {
         let store = cluster.store_at(0).scoped(prefix);
         store
             .txn()
-            .then((Op::put("k", "secret"), store.queue("q").enqueue("secret")))
+            .then((Op::put("k", "secret"), store.queue("q").enqueue("secret").id("job")))
             .wait()
             .unwrap();
     }
@@ -94,8 +92,10 @@ fn reads(store: &Store, session: &Session) -> Attempts {
         store.transact(async |tx| Result::Ok(tx.mod_revision("k").await.is_ok())),
         store.watch(..).list(),
         store.cache(..),
-        store.queue("q").len(),
-        store.queue("q").is_empty(),
+        store.queue("q").counts(),
+        store.queue("q").list(JobState::Ready),
+        store.queue("q").info("job"),
+        store.queue("q").value("job"),
         store.lock("l").contenders(),
         store.rw_lock("l").contenders(),
         store.semaphore("l", 2).contenders(),
@@ -141,8 +141,6 @@ fn writes(store: &Store, session: &Session) -> Attempts {
         store.transact(async |tx| tx.delete("k")),
         store.transact(async |tx| tx.enqueue(store.queue("q").enqueue(""))),
         store.queue("q").enqueue(""),
-        store.queue("q").enqueue("").session(session),
-        store.priority_queue("q").enqueue(1, ""),
         store.barrier("b").hold(),
         store.barrier("b").hold_with(session),
         store.barrier("b").release(),
@@ -153,8 +151,9 @@ fn writes(store: &Store, session: &Session) -> Attempts {
 
 fn reads_and_writes(store: &Store, session: &Session) -> Attempts {
     attempts![
-        store.queue("q").dequeue(),
-        store.queue("q").try_dequeue(),
+        store.queue("q").cancel("job"),
+        store.queue("q").retry("job"),
+        store.queue("q").clear(),
         store.queue("q").claim(session),
         store.queue("q").try_claim(session),
         store.lock("l").acquire(session),
@@ -189,7 +188,7 @@ fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
     let (cluster, store) = open_restricted(via);
     let session = store.session(TTL).wait().unwrap();
     let guard = store.lock("rw/l").acquire(&session).wait().unwrap();
-    let claimed = store.queue("rw/q").claim(&session).wait().unwrap();
+    let claimed = store.scoped("rw/").queue("q").claim(&session).wait().unwrap();
     let before = cluster.store_at(0).range(..).wait().unwrap();
     for scope in ["no/", "w/"] {
         assert_denied(reads(&store.scoped(scope), &session), scope);
@@ -208,14 +207,11 @@ fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
         store.txn().then(Op::put("rw/k", "")).or_else(Op::get("no/k")),
         guard.store().txn().then(Op::put("no/k", "")),
         guard.store().transact(async |tx| tx.get("no/k").await),
-        claimed.ack().then(Op::put("no/k", "")),
+        claimed.ack().then(store.put("no/k", "")),
     ];
     assert_denied(partly, "");
-    // The failed acknowledgement releases its claim.
     let after = cluster.store_at(0).range(..).wait().unwrap();
-    assert!(after.kvs.iter().all(|kv| before.kvs.contains(kv)), "{after:?}");
-    assert!(after.count + 1 >= before.count, "{after:?}");
-    assert!(after.header.revision <= before.header.revision.next(), "a key has changed");
+    assert_eq!((after.kvs, after.header.revision), (before.kvs, before.header.revision));
     assert!(cluster.store_at(0).attributes().list("").wait().unwrap().is_empty());
 }
 
@@ -226,10 +222,10 @@ fn calls_within_the_access_succeed(via: Via) {
         store.get("r/k"),
         store.cache(prefix("r/")),
         store.put("w/k", "").lease(session.lease()),
-        store.queue("w/q").enqueue(""),
+        store.scoped("w/").queue("q").enqueue(""),
         store.txn().when(Compare::exists("r/k")).then(Op::delete("w/k")).or_else(Op::get("rw/k")),
         store.transact(async |tx| tx.get("r/k").await.and_then(|_| tx.put("rw/k", ""))),
-        store.queue("rw/q").dequeue(),
+        store.scoped("rw/").queue("q").claim(&session),
         store.scoped("rw/").lock("l").acquire(&session),
         store.election("rw/e").campaign(&session, ""),
         store.keep_alive(session.lease()),
@@ -238,15 +234,6 @@ fn calls_within_the_access_succeed(via: Via) {
     for (call, result) in allowed {
         assert!(result.is_ok(), "{call}: {result:?}");
     }
-}
-
-fn a_dropped_dequeue_passes_its_item_to_no_handle_without_access(via: Via) {
-    let (_cluster, store) = via.open_single();
-    let (queue, stranger) = (store.queue("q"), store.restricted(Access::none()).queue("q"));
-    let dropped = begin(queue.dequeue());
-    queue.enqueue("secret").wait().unwrap();
-    drop(Started::new(dropped));
-    assert_denied(attempts![stranger.try_dequeue(), stranger.dequeue()], "");
 }
 
 fn a_lease_gives_no_access_to_other_keys(via: Via) {
@@ -260,11 +247,9 @@ fn a_lease_gives_no_access_to_other_keys(via: Via) {
         store.keep_alive(foreign),
         store.session(TTL).lease(foreign),
         store.put("rw/k", "").lease(foreign),
-        store.put("rw/q/p00000-0000000000000002", "").lease(foreign),
         store.txn().then(put()),
         store.txn().or_else(Op::txn().then(put())),
         store.transact(async |tx| tx.put_leased("rw/k", "", foreign)),
-        store.queue("rw/q").enqueue("").lease(foreign),
         store.lock("rw/l").acquire_with_lease(foreign),
     ];
     let keys = store.time_to_live(foreign).keys().wait();
@@ -341,7 +326,7 @@ fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
         let data = client.put("rw/data", "").lease(session.lease()).wait().unwrap().header;
         let guard = client.lock("rw/l").acquire(&session).wait().unwrap();
         let dropped = client.election("rw/e").campaign(&session, "v").wait().unwrap();
-        let claim = client.queue("rw/q").claim(&session).wait().unwrap();
+        let claim = client.scoped("rw/").queue("q").claim(&session).wait().unwrap();
         let permit = client.semaphore("rw/s", 2).acquire(&session).wait().unwrap();
         let reader = client.rw_lock("rw/r").read(&session).wait().unwrap();
         let cache = client.cache("rw/k").wait().unwrap();
@@ -357,9 +342,11 @@ fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
         drop((dropped, claim, permit, reader));
         cluster.wait_until("the end of the cache", || cache.len().is_err());
         assert!(cache.stale_since().is_some());
-        cluster.wait_until("only the data is left", || count() == before + 1);
+        // The dropped job has failed, and its reason is a further key.
+        cluster.wait_until("only the data is left", || count() == before + 2);
+        assert_eq!(whole.queue("q").info("job").wait().unwrap().unwrap().failures, 1);
         session.close().wait().unwrap();
-        assert_eq!((count(), value(&cluster.store_at(0), "no/theirs")), (before, None));
+        assert_eq!((count(), value(&cluster.store_at(0), "no/theirs")), (before + 1, None));
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
+use quorate::queue::JobState;
 use quorate::{Access, KeyRange};
 
 use super::clients::Started;
@@ -25,33 +26,28 @@ impl Wake for WakeSender {
 }
 
 #[test]
-fn the_item_of_a_dropped_dequeue_returns_with_the_lease_of_another_name() {
+fn the_job_of_a_dropped_claim_returns_after_its_response_is_lost() {
     let cluster = open(1);
     let connector = cluster.connector(&[0], "worker", jobs());
     let worker = quorate::client::connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
-    worker.delete("jobs/none").wait().unwrap();
-    let store = cluster.store_at(0);
-    let session = store.session(TTL).wait().unwrap();
-    let (mut dequeue, (sender, woken)) = (Box::pin(worker.queue("jobs").dequeue()), channel());
+    let (session, store) = (worker.session(TTL).wait().unwrap(), cluster.store_at(0));
+    let (queue, (sender, woken)) = (store.scoped("jobs/").queue("q"), channel());
+    let mut claim = Box::pin(worker.scoped("jobs/").queue("q").claim(&session));
     let waker = Waker::from(Arc::new(WakeSender(sender)));
-    let mut poll = || dequeue.as_mut().poll(&mut Context::from_waker(&waker));
+    let mut poll = || claim.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(poll().is_pending());
-    store.queue("jobs").enqueue("job").session(&session).wait().unwrap();
-    // The revision in the name of the item is no longer in the history.
-    store.put("other", "").wait().unwrap();
-    store.compact(store.delete("other").wait().unwrap().header.revision).wait().unwrap();
+    queue.enqueue("job").id("1").wait().unwrap();
     let mut changes = store.watch(..).start().unwrap();
-    // The second poll requests the item, and the response arrives only after the call is dropped.
+    // The second poll requests the job, and the response arrives only after the call is dropped.
     woken.recv_timeout(TIMEOUT).unwrap();
     connector.mute();
     assert!(poll().is_pending());
-    changes.next_timeout(TIMEOUT).unwrap().expect("the item is taken");
-    drop(dequeue);
+    changes.next_timeout(TIMEOUT).unwrap().expect("the job is claimed");
+    drop(claim);
     connector.cut();
-    worker.disconnect().wait_timeout(TIMEOUT).unwrap();
-    let items = store.range(..).wait().unwrap().kvs;
-    let items: Vec<_> = items.iter().map(|kv| (kv.value(), kv.lease())).collect();
-    assert_eq!(items, [(&b"job"[..], session.lease())]);
+    changes.next_timeout(TIMEOUT).unwrap().expect("the job is released");
+    let job = queue.info("1").wait().unwrap().unwrap();
+    assert_eq!((job.state, job.failures, session.is_lost()), (JobState::Ready, 0, false));
 }
 
 #[test]

@@ -43,12 +43,13 @@ fn a_refused_client_fails_its_waiting_calls_and_works_again_later() {
         let (client, switch) = switchable_client(&cluster);
         let cache = client.cache("k").wait().unwrap();
         let mut watcher = client.watch("k").start().unwrap();
-        let dequeue = begin(client.queue("jobs").dequeue());
+        let session = client.session(TIMEOUT * 10).wait().unwrap();
+        let claim = begin(client.queue("jobs").claim(&session));
         switch(refuse);
         cluster.wait_until("the outage", || cache.stale_since().is_some());
         let put = begin(client.put("lost", "").timeout(TIMEOUT * 10));
         let errors = [
-            block_on(dequeue).map(drop).unwrap_err(),
+            block_on(claim).map(drop).unwrap_err(),
             block_on(put).map(drop).unwrap_err(),
             Error::from(watcher.next().wait().unwrap().unwrap_err()),
             client.get("k").wait().unwrap_err(),

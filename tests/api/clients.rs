@@ -53,15 +53,18 @@ fn a_write_is_applied_once_and_has_its_response_after_a_failover() {
     let (got, deleted) = (done.get(0).unwrap().clone(), done.delete(1).unwrap());
     assert_eq!((got.kv.unwrap().version(), deleted.prev_kvs[0].value()), (2, &b"two"[..]));
 
-    let queue = client.queue("q");
-    lose_response(&cluster, &connector, queue.enqueue("a")).unwrap();
-    assert_eq!(queue.dequeue().wait().unwrap().value, "a");
-    // The consumer learns of the item before the link fails, and requests it afterwards.
-    let dequeue = begin(queue.dequeue());
-    client.txn().then(["b", "c"].map(|item| queue.enqueue(item))).wait().unwrap();
+    let (queue, session) = (client.queue("q"), client.session(TTL).wait().unwrap());
+    let added = lose_response(&cluster, &connector, queue.enqueue("a")).unwrap();
+    let job = queue.claim(&session).wait().unwrap();
+    assert_eq!((job.id(), job.value()), (&*added.id, &b"a"[..]));
+    assert!(lose_response(&cluster, &connector, job.ack()).unwrap().succeeded());
+    // The consumer learns of the job before the link fails, and requests it afterwards.
+    let claim = begin(queue.claim(&session));
+    client.txn().then(["b", "c"].map(|job| queue.enqueue(job))).wait().unwrap();
     client.get("any").wait().unwrap();
-    assert_eq!(lose_response(&cluster, &connector, dequeue).unwrap().value, "b");
-    assert_eq!(queue.len().wait().unwrap(), 1);
+    let job = lose_response(&cluster, &connector, claim).unwrap();
+    let counts = queue.counts().wait().unwrap();
+    assert_eq!((job.value(), counts.claimed, counts.ready), (&b"b"[..], 1, 1));
     cluster.assert_equal_hashes();
 }
 
@@ -71,14 +74,14 @@ fn a_client_keeps_its_lock_and_its_waiting_calls_when_its_member_ends() {
     let (client, _) = moving_client(&cluster);
     let session = client.session(TTL).wait().unwrap();
     let guard = client.lock("l").acquire(&session).wait().unwrap();
-    let item = begin(client.queue("q").dequeue());
+    let claim = begin(client.queue("q").claim(&session));
     let before = client.put("k", "v").wait().unwrap().header;
     let member = (0..3).find(|member| cluster.id(*member) == before.member).unwrap();
     cluster.crash(member).wait().unwrap();
     let read = client.get("k").serializable().wait().unwrap();
     assert!(read.kv.is_some() && read.header.member != before.member);
     guard.store().txn().then(client.queue("q").enqueue("job")).wait().unwrap();
-    assert_eq!(item.wait().unwrap().value, "job");
+    assert_eq!(claim.wait().unwrap().value(), b"job");
     assert!(!guard.is_lost() && guard.release().wait().unwrap());
 }
 
@@ -135,11 +138,14 @@ fn disconnecting_ends_the_sessions_and_all_calls() {
     let client = cluster.connect(&[0], "worker", Access::all());
     let session = client.session(TTL).wait().unwrap();
     let guard = client.lock("l").acquire(&session).wait().unwrap();
-    let (mut watcher, item) = (client.watch("k").start().unwrap(), client.queue("q").dequeue());
-    let (item, put) = (begin(item), Started::new(client.put("last", "v")));
+    let mut watcher = client.watch("k").start().unwrap();
+    let claim = begin(client.queue("q").claim(&session));
+    let put = Started::new(client.put("last", "v"));
     client.disconnect().wait().unwrap();
     put.finish().unwrap();
-    assert!(guard.is_lost() && session.is_lost() && item.wait().unwrap_err().is_closed());
+    assert!(guard.is_lost() && session.is_lost());
+    let error = claim.wait().unwrap_err();
+    assert!(error.is_closed() || error.is_lost(), "{error}");
     assert!(matches!(watcher.next_timeout(TIMEOUT), Err(WatchEnd::Closed)));
     let error = client.put("k", "v").wait().unwrap_err();
     assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error}");
@@ -166,10 +172,10 @@ fn a_client_cleans_up_and_ends_with_its_last_handle() {
     let session = client.session(TTL).wait().unwrap();
     let guard = client.lock("l").acquire(&session).wait().unwrap();
     let cache = client.cache(..).wait().unwrap();
-    let item = begin(client.queue("q").dequeue());
+    let claim = begin(client.queue("q").claim(&session));
     drop(client);
     guard.store().txn().then(Op::put("k", "v")).wait().unwrap();
-    drop((guard, session, cache, item));
+    drop((guard, session, cache, claim));
     assert_eq!(dropped.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
     assert_eq!(cluster.store_at(0).range(KeyRange::prefix("l/")).wait().unwrap().count, 0);
     assert!(cluster.store_at(0).leases().wait().unwrap().leases.is_empty());
@@ -294,38 +300,41 @@ impl<F: Future + Unpin> Started<F> {
 }
 
 #[tokio::test]
-async fn one_item_wakes_one_waiting_client_of_a_member() {
+async fn one_job_wakes_one_waiting_client_of_a_member() {
     // A long election timeout keeps a slow client from losing its turn.
     let single = open_with(1, |_, config| config.election_timeout(TIMEOUT));
-    assert_eq!(serve_waiting_clients(&single).await, 2, "one enqueue and one dequeue");
+    let entries = serve_waiting_clients(&single).await;
+    assert!(entries <= 6, "{entries} entries for an enqueue, a claim and the ticks of the clock");
     // A follower can forward a write twice, so the entries say nothing here.
     serve_waiting_clients(&open(3)).await;
 }
 
-/// Gives an item to each of many waiting clients. Returns the number of log entries for the first.
+/// Gives a job to each of many waiting clients. Returns the number of log entries for the first.
 async fn serve_waiting_clients(cluster: &LocalCluster) -> u64 {
     const CLIENTS: usize = 12;
     let members = cluster.running().len();
-    let (sender, mut items) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut jobs) = tokio::sync::mpsc::unbounded_channel();
     for number in 0..CLIENTS {
         let client = cluster.connect(&[number % members], "w", Access::all());
-        client.delete("none").await.unwrap();
-        let (sender, dequeue) = (sender.clone(), client.queue("q").dequeue());
-        tokio::spawn(async move { sender.send(dequeue.await.unwrap().value) });
+        let (sender, session) = (sender.clone(), client.session(TTL).await.unwrap());
+        let claim = client.queue("q").claim(&session);
+        tokio::spawn(async move { sender.send((claim.await.unwrap(), session)).unwrap() });
         tokio::task::yield_now().await;
         client.get("none").await.unwrap();
     }
     let entries = || cluster.hashes()[0].applied.get();
     let before = entries();
     cluster.store_at(0).queue("q").enqueue("job").await.unwrap();
-    assert_eq!(items.recv().await.unwrap(), "job");
+    let mut held = vec![jobs.recv().await.unwrap()];
+    assert_eq!(held[0].0.value(), b"job");
     let added = entries() - before;
     for _ in 1..CLIENTS {
         cluster.store_at(members - 1).queue("q").enqueue("more").await.unwrap();
     }
     for _ in 1..CLIENTS {
-        assert_eq!(tokio::time::timeout(TIMEOUT, items.recv()).await.unwrap().unwrap(), "more");
+        held.push(tokio::time::timeout(TIMEOUT, jobs.recv()).await.unwrap().unwrap());
     }
+    assert!(held[1..].iter().all(|(job, _)| job.value() == b"more"));
     added
 }
 

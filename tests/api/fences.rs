@@ -30,7 +30,7 @@ async fn only_the_handle_of_the_current_leadership_writes(via: Via) -> Result<()
             assert_eq!(result.err().map(|error| error.is_lost()), (owner < term).then_some(true));
         }
     }
-    assert_eq!(store.queue("jobs").len().await?, 3);
+    assert_eq!(store.queue("jobs").counts().await?.len(), 3);
     Ok(())
 }
 

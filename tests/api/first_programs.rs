@@ -10,6 +10,7 @@ use quorate::{Compare, Op};
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use super::cluster::{ClusterChecks, value};
+use super::jobs::take;
 use super::via::{Via, test_both};
 
 test_both! {
@@ -58,12 +59,13 @@ async fn lead_returns_the_error_type_of_its_work(via: Via) {
 /// REC-44
 async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
     let (_cluster, store) = via.open_single();
-    let time_out = || store.queue("empty").dequeue().timeout(Duration::ZERO);
+    let session = store.session(TTL).await.unwrap();
+    let time_out = || store.queue("empty").claim(&session).timeout(Duration::ZERO);
     let terms = Cell::new(0);
     let with_context = store.election("e").lead("a", async |_| {
         terms.set(terms.get() + 1);
         if terms.get() == 1 {
-            time_out().await.context("cannot read a job")?;
+            drop(time_out().await.context("cannot read a job")?);
         }
         anyhow::Ok(())
     });
@@ -71,7 +73,7 @@ async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
     let with_enum = store.election("e").lead("a", async |_| -> Result<(), AppError> {
         terms.set(terms.get() + 1);
         if terms.get() == 3 {
-            time_out().await?;
+            drop(time_out().await?);
         }
         Ok(())
     });
@@ -79,7 +81,7 @@ async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
     let boxed = store.election("e").lead("a", async |_| -> Result<(), Box<dyn StdError>> {
         terms.set(terms.get() + 1);
         if terms.get() == 5 {
-            time_out().await?;
+            drop(time_out().await?);
         }
         Ok(())
     });
@@ -106,7 +108,7 @@ async fn lead_is_a_temporary_in_select_and_changes_state_behind_a_mutex(
             anyhow::Ok(())
         }) => panic!("the channel is open, but the work has ended with {ended:?}"),
         result = async {
-            while store.queue("seen").dequeue().await?.value != "3" {}
+            while take(&store.queue("seen")).await? != b"3" {}
             anyhow::Ok(())
         } => result?,
     }
@@ -188,11 +190,11 @@ async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()
     let (store, queue) = (stores[0].clone(), stores[0].queue("jobs"));
     let session = store.session(TTL).await?;
     let leadership = store.election("e").campaign(&session, "a").await?;
-    assert!(queue.is_empty().await?);
+    assert!(queue.counts().await?.is_empty());
 
     leadership.store().txn().then(queue.enqueue("a")).await?;
     let batch = ["b", "c", "d"].map(|job| queue.enqueue(job));
-    let done = leadership.store().txn().then(batch).then(Op::put("last-run", "1")).await?;
+    leadership.store().txn().then(batch).then(Op::put("last-run", "1")).await?;
     let skipped =
         leadership.store().txn().when(Compare::absent("last-run")).then(queue.enqueue("x"));
     assert!(!skipped.await?.succeeded());
@@ -207,14 +209,10 @@ async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()
     assert!(foreign.await.unwrap_err().is_invalid());
 
     let elsewhere = stores[2].queue("jobs");
-    assert_eq!(elsewhere.len().await?, 5);
-    assert_eq!(elsewhere.dequeue().await?.value, "a");
-    for (index, job) in (0..).zip(["b", "c", "d"]) {
-        let item = elsewhere.dequeue().await?;
-        assert_eq!((item.revision, item.index), (done.header.revision, index));
-        assert_eq!(item.value, job);
+    assert_eq!(elsewhere.counts().await?.len(), 5);
+    for job in ["a", "b", "c", "d", "e"] {
+        assert_eq!(take(&elsewhere).await?, job.as_bytes());
     }
-    assert_eq!(elsewhere.dequeue().await?.value, "e");
     cluster.assert_equal_hashes();
     Ok(())
 }

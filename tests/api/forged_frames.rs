@@ -17,6 +17,7 @@ use quorate::internals::{
 use quorate::{Access, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open, value};
+use super::jobs::take;
 
 /// The test's end of a link to a member.
 struct Forger {
@@ -85,6 +86,11 @@ impl Forger {
 
 fn lookup(id: u64, lookup: &Lookup) -> ClientFrame {
     ClientFrame::Lookup { id, timeout: TIMEOUT, lookup: Some(lookup.encode()) }
+}
+
+/// Returns the directory of the queue `q` in a scope.
+fn queue_directory(scope: &str) -> Bytes {
+    [scope.as_bytes(), b"\xffquorate/queue/q/"].concat().into()
 }
 
 fn put(key: &'static str) -> PutCommand {
@@ -192,7 +198,7 @@ fn a_lookup_neither_writes_nor_reveals_other_keys() {
     let (range, from, filter) = (KeyRange::all(), Revision::new(1), EventFilter::default());
     for frame in [
         lookup(2, &Lookup::AwaitKeyGone(key)),
-        lookup(3, &Lookup::AwaitItem("other/".into())),
+        lookup(3, &Lookup::AwaitJob(queue_directory("other/"))),
         ClientFrame::Watch { id: 4, range, from, filter, include_prev: true },
     ] {
         assert!(response(forger.request(&frame)).unwrap_err().is_permission_denied(), "{frame:?}");
@@ -227,7 +233,7 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
     let (mut stalled, context) =
         (Forger::connect(&server, "a"), &mut Context::from_waker(Waker::noop()));
     // It is the first consumer of the queue, and then only sends.
-    stalled.send(&lookup(0, &Lookup::AwaitItem("own/q/".into())));
+    stalled.send(&lookup(0, &Lookup::AwaitJob(queue_directory("own/"))));
     let read = keys(OpCommand::Range(Query::new(KeyRange::key("own/large"))));
     (1..=100).for_each(|id| stalled.send(&lookup(id, &read)));
     let Poll::Ready(Some(unread)) = stalled.link.poll_output(context) else { panic!("no output") };
@@ -242,13 +248,13 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
     let other = LocalConnector::new(move || server.accept("b", Access::all()));
     let other = connect(other).wait_timeout(TIMEOUT).unwrap();
     std::thread::scope(|scope| {
-        let dequeue = scope.spawn(|| other.queue("own/q").dequeue().wait_timeout(TIMEOUT));
-        store.queue("own/q").enqueue("job").wait().unwrap();
-        while !dequeue.is_finished() {
+        let job = scope.spawn(|| block_on(take(&other.scoped("own/").queue("q"))));
+        store.scoped("own/").queue("q").enqueue("job").wait().unwrap();
+        while !job.is_finished() {
             assert!(stalled.link.poll_closed(context).is_pending());
             std::thread::yield_now();
         }
-        assert_eq!(dequeue.join().unwrap().unwrap().value, "job");
+        assert_eq!(job.join().unwrap().unwrap(), b"job");
     });
 }
 

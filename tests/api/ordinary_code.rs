@@ -47,7 +47,7 @@ async fn a_list_mixes_puts_typed_puts_and_enqueues(via: Via) -> anyhow::Result<(
     assert_eq!(done.range(4)?.kvs[0].key(), b"door", "an operation keeps its own scope");
     assert_eq!(store.get("color").await?.kv.unwrap().value(), b"green");
     assert_eq!(sizes.get("door").await?.unwrap().value, 90);
-    assert_eq!(jobs.len().await?, 1);
+    assert_eq!(jobs.counts().await?.len(), 1);
     Ok(())
 }
 
@@ -66,14 +66,14 @@ async fn an_ack_takes_conditions_and_several_operations(via: Via) -> anyhow::Res
     let (_cluster, store) = via.open_single();
     let (session, jobs) = (store.session(MINUTE).await?, store.queue("jobs"));
     jobs.enqueue("paint").await?;
+    let job = jobs.claim(&session).await?;
     let results = || store.range(KeyRange::prefix("results/")).count_only();
     for (condition, holds) in [(Compare::exists("open"), false), (Compare::absent("open"), true)] {
-        let job = jobs.claim(&session).await?;
         let ack = job.ack().when(condition).then(Op::put("results/1", "done"));
         let done = ack.then(store.typed::<u32>().put("results/count", &1)).await?;
         let written = if holds { 2 } else { 0 };
         assert_eq!((done.succeeded(), results().await?.count), (holds, written));
     }
-    assert_eq!(jobs.len().await?, 0);
+    assert_eq!(jobs.counts().await?.len(), 0);
     Ok(())
 }

@@ -7,6 +7,7 @@ use quorate::{Call, KeyRange, LeaseId, Op, Store};
 use tokio::task::JoinHandle;
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, value};
+use super::jobs::take;
 use super::via::{Via, test_both};
 
 test_both! {
@@ -18,8 +19,8 @@ test_both! {
     readers_share_a_lock_and_permits_are_counted,
     a_leader_is_observed_outranked_and_resigns,
     barriers_block_until_they_are_released_or_full,
-    items_are_claimed_released_and_acknowledged,
-    a_waiting_consumer_receives_the_item_of_an_ended_session,
+    jobs_are_claimed_released_and_acknowledged,
+    a_waiting_consumer_receives_the_job_of_an_ended_session,
 }
 
 const TTL: Duration = Duration::from_secs(60);
@@ -167,34 +168,35 @@ async fn barriers_block_until_they_are_released_or_full(via: Via) -> anyhow::Res
     Ok(())
 }
 
-async fn items_are_claimed_released_and_acknowledged(via: Via) -> anyhow::Result<()> {
+async fn jobs_are_claimed_released_and_acknowledged(via: Via) -> anyhow::Result<()> {
     let (_cluster, stores) = via.open(1);
     let store = stores[0].scoped("s/");
-    let (session, queue) = (store.session(TTL).await?, store.priority_queue("q"));
-    queue.enqueue(5, "later").await?;
-    queue.enqueue(1, "urgent").await?;
+    let (session, queue) = (store.session(TTL).await?, store.queue("q"));
+    queue.enqueue("later").priority(5).await?;
+    queue.enqueue("urgent").priority(1).await?;
     let claimed = queue.claim(&session).await?;
-    assert_eq!((claimed.value_str()?, claimed.item().priority), ("urgent", 1));
-    assert_eq!(queue.try_dequeue().await?.unwrap().value, "later");
-    assert!(queue.try_claim(&session).await?.is_none() && claimed.release().await?);
+    assert_eq!((claimed.value_str()?, claimed.priority()), ("urgent", 1));
+    assert_eq!(take(&queue).await?, b"later");
+    assert!(queue.try_claim(&session).await?.is_none());
+    claimed.release().await?;
     let claimed = queue.try_claim(&session).await?.unwrap();
     claimed.ack().then(Op::put("done", "urgent")).await?;
-    assert!(queue.is_empty().await? && value(&store, "done").is_some());
+    assert!(queue.counts().await?.is_empty() && value(&store, "done").is_some());
     Ok(())
 }
 
-async fn a_waiting_consumer_receives_the_item_of_an_ended_session(via: Via) -> anyhow::Result<()> {
+async fn a_waiting_consumer_receives_the_job_of_an_ended_session(via: Via) -> anyhow::Result<()> {
     let (_cluster, stores) = via.open(3);
     let (a, b) = (stores[0].clone(), stores[1].clone());
     let session = a.session(TTL).await?;
     let claim = tokio::spawn(a.queue("q").claim(&session).timeout(TIMEOUT));
     b.queue("q").enqueue("job").await?;
     let claimed = claim.await??;
-    let short = Duration::from_millis(20);
-    assert!(b.queue("q").dequeue().timeout(short).await.unwrap_err().is_timeout());
-    let waiting = tokio::spawn(b.queue("q").dequeue().timeout(TIMEOUT));
+    let (other, short) = (b.session(TTL).await?, Duration::from_millis(20));
+    assert!(b.queue("q").claim(&other).timeout(short).await.unwrap_err().is_timeout());
+    let waiting = tokio::spawn(b.queue("q").claim(&other).timeout(TIMEOUT));
     b.revoke(session.lease()).await?;
-    assert_eq!(waiting.await??.value, "job");
+    assert_eq!(waiting.await??.value(), b"job");
     assert!(claimed.ack().await.unwrap_err().is_lost());
     Ok(())
 }

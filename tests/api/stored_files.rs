@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Once;
 use std::time::Duration;
 
+use futures_executor::block_on;
 use quorate::inspect::{Inspector, StoredStatus};
 use quorate::{
     Bytes, Config, Format, LeaseId, LocalCluster, LocalNetwork, Node, Op, Revision, Store,
@@ -14,6 +15,8 @@ use quorate::{
 use tempfile::TempDir;
 
 use super::cluster::{ClusterChecks, TIMEOUT};
+use super::jobs::take;
+use super::stored_jobs::{add_job_in_each_state, assert_job_in_each_state};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/format-1/stored");
 
@@ -23,7 +26,7 @@ const TTL: Duration = Duration::from_secs(24 * 60 * 60);
 const LEASES: [LeaseId; 2] = [LeaseId::new(7), LeaseId::new(8)];
 
 /// More than all other writes together have, so only a write of this size causes a snapshot.
-const SNAPSHOT_LOG_BYTES: u16 = 8 << 10;
+const SNAPSHOT_LOG_BYTES: u16 = 16 << 10;
 
 fn config(dir: &Path) -> Config {
     Config::new("a", dir)
@@ -54,7 +57,16 @@ fn write_before_the_snapshot(store: &Store) {
     store.grant(TTL).id(LEASES[0]).wait().unwrap();
     store.lock("lock").acquire_with_lease(LEASES[0]).wait().unwrap();
     store.queue("queue").enqueue("early").wait().unwrap();
+    fill_queue(store, "early", LEASES[0]);
     store.attributes().put("early", "1").wait().unwrap();
+}
+
+/// Adds a job in each state. The claim has `lease`.
+fn fill_queue(store: &Store, name: &str, lease: LeaseId) {
+    let session = store.session(TTL).lease(lease).wait().unwrap();
+    // Dropping the job would end its claim.
+    std::mem::forget(add_job_in_each_state(&store.queue(name), &session));
+    session.orphan();
 }
 
 fn take_snapshot(cluster: &LocalCluster) {
@@ -72,6 +84,7 @@ fn write_after_the_snapshot(store: &Store) {
     store.grant(TTL).id(LEASES[1]).wait().unwrap();
     store.put("leased", "").lease(LEASES[1]).wait().unwrap();
     store.queue("queue").enqueue("late").wait().unwrap();
+    fill_queue(store, "late", LEASES[1]);
     store.attributes().put("late", "2").wait().unwrap();
 }
 
@@ -160,15 +173,19 @@ fn check_live_data(store: &Store) {
     leases.sort_unstable();
     assert_eq!(leases, LEASES);
     let lease = store.time_to_live(LEASES[1]).keys().wait().unwrap();
-    assert_eq!((lease.granted, lease.keys), (Some(TTL), vec![Bytes::from("leased")]));
+    // The other key is that of a claim.
+    assert_eq!((lease.granted, lease.keys.len()), (Some(TTL), 2));
+    assert_eq!(lease.keys[0], "leased");
     let holders = store.lock("lock").contenders().wait().unwrap().holders;
     assert_eq!(holders.iter().map(|holder| holder.lease).collect::<Vec<_>>(), [LEASES[0]]);
 
     let attributes = [("early", "1"), ("late", "2")].map(|(a, b)| (Bytes::from(a), Bytes::from(b)));
     assert_eq!(store.attributes().list("").wait().unwrap(), attributes);
-    let items = [(); 3].map(|()| store.queue("queue").try_dequeue().wait().unwrap());
-    let values = items.map(|item| item.map(|item| item.value));
-    assert_eq!(values, [Some(Bytes::from("early")), Some(Bytes::from("late")), None]);
+    for name in ["early", "late"] {
+        assert_job_in_each_state(&store.queue(name));
+        assert_eq!(block_on(take(&store.queue("queue"))).unwrap(), name.as_bytes());
+    }
+    assert!(store.queue("queue").counts().wait().unwrap().is_empty());
 }
 
 #[test]

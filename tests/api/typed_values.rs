@@ -13,7 +13,7 @@ use super::via::{Via, test_both};
 test_both! {
     async:
     a_typed_queue_delivers_values,
-    an_item_that_cannot_be_decoded_is_not_lost,
+    a_job_that_cannot_be_decoded_is_not_lost,
     a_typed_cache_decodes_reads_and_changes,
     typed_requests_have_options_and_are_operations_of_transactions,
 }
@@ -26,29 +26,30 @@ struct Resize {
 async fn a_typed_queue_delivers_values(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(Duration::from_secs(60)).await?;
-    let (jobs, done) = (store.typed::<Resize>().priority_queue("jobs"), store.typed::<u32>());
-    jobs.enqueue(5, &Resize { width: 2 }).await?;
-    store.txn().then(jobs.enqueue(1, &Resize { width: 1 })).await?;
-    assert_eq!(jobs.len().await?, 2);
-    assert_eq!(tokio::spawn(jobs.dequeue()).await??.value.width, 1);
+    let (jobs, done) = (store.typed::<Resize>().queue("jobs"), store.typed::<u32>());
+    jobs.enqueue(&Resize { width: 2 }).priority(5).await?;
+    store.txn().then(jobs.enqueue(&Resize { width: 1 }).priority(1)).await?;
+    assert_eq!(jobs.counts().await?.len(), 2);
+    let first = tokio::spawn(jobs.claim(&session)).await??;
+    assert_eq!(first.value().width, 1);
     let job = jobs.claim(&session).await?;
-    let record = done.put("done", &job.value.width);
+    let record = done.put("done", &job.value().width);
     job.ack().then(record).await?;
     assert_eq!(done.get("done").await?.unwrap().value, 2);
-    assert!(jobs.try_claim(&session).await?.is_none() && jobs.try_dequeue().await?.is_none());
+    assert!(jobs.try_claim(&session).await?.is_none());
     Ok(())
 }
 
 /// REC-48
-async fn an_item_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<()> {
+async fn a_job_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(Duration::from_secs(60)).await?;
     let jobs = store.typed::<Resize>().queue("jobs");
     jobs.untyped().enqueue("crop").await?;
-    assert!(jobs.dequeue().await.unwrap_err().is_undecodable());
-    assert_eq!(jobs.len().await?, 1, "the item is back before the caller can end the process");
-    assert!(jobs.claim(&session).timeout(TIMEOUT).await.unwrap_err().is_undecodable());
-    assert_eq!(jobs.untyped().dequeue().timeout(TIMEOUT).await?.value_str()?, "crop");
+    assert!(jobs.try_claim(&session).await?.is_none());
+    let job = jobs.untyped().claim(&session).timeout(TIMEOUT).await?;
+    assert_eq!((job.value_str()?, job.attempt()), ("crop", 2));
+    assert!(jobs.value(job.id()).await.unwrap_err().is_undecodable());
     Ok(())
 }
 

@@ -13,6 +13,7 @@ use quorate::{
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, open_with, prepare, value};
 use super::faults::FaultyDisk;
+use super::jobs::take;
 
 const VALUE_BYTES: usize = 300;
 
@@ -28,7 +29,7 @@ fn value_of(number: usize) -> Vec<u8> {
     format!("value {:05} ", 99_999 - number).bytes().cycle().take(VALUE_BYTES).collect()
 }
 
-fn on_disk(config: Config) -> Config {
+pub(crate) fn on_disk(config: Config) -> Config {
     config.value_memory_bytes(0).snapshot_count(1).snapshot_catchup_entries(0)
 }
 
@@ -41,7 +42,7 @@ fn fill(store: &Store, keys: std::ops::Range<usize>) {
 
 /// Writes small values until snapshots have saved all large ones, and these are evicted.
 #[track_caller]
-fn evict(cluster: &LocalCluster, members: &[usize]) {
+pub(crate) fn evict(cluster: &LocalCluster, members: &[usize]) {
     for node in members.iter().map(|member| cluster.at(*member)) {
         cluster.wait_until("the eviction", || {
             node.store().put("filler", vec![0; 64]).wait().unwrap();
@@ -170,7 +171,7 @@ fn every_write_that_needs_values_gets_them_on_all_members() {
         }
         let deleted = store.delete(key(first + 3)..key(first + 100)).prev_values().wait().unwrap();
         assert_values(&deleted.prev_kvs, first + 3..first + 100);
-        assert_eq!(store.queue("jobs").dequeue().wait().unwrap().value, value_of(0));
+        assert_eq!(block_on(take(&store.queue("jobs"))).unwrap(), value_of(0));
     }
     cluster.assert_equal_hashes();
 }

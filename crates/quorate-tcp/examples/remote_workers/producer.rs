@@ -20,7 +20,7 @@ pub(crate) struct JobProducer {
 
 impl JobProducer {
     pub(crate) fn start(store: &Store) -> Self {
-        let (queue, (stop, stopped)) = (store.queue("work/jobs"), channel());
+        let (queue, (stop, stopped)) = (store.scoped("work/jobs").queue("q"), channel());
         let thread = thread::spawn(move || {
             let mut jobs = Vec::new();
             while stopped.recv_timeout(JOB_INTERVAL) == Err(RecvTimeoutError::Timeout) {

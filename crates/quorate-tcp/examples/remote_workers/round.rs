@@ -107,8 +107,8 @@ impl WorkerRound {
     pub(crate) fn end(mut self) -> String {
         let jobs = self.producer.take().expect("the round has started").stop();
         let store = self.client.as_ref().expect("the round has started").0.clone();
-        let queue = store.queue("work/jobs");
-        self.run_until("an empty queue", |_| queue.is_empty().wait().is_ok_and(|it| it));
+        let queue = store.scoped("work/jobs").queue("q");
+        self.run_until("an empty queue", |_| queue.counts().wait().is_ok_and(|it| it.is_empty()));
         WORKER_PROCESSES.for_each(|slot| self.kill(slot));
         // All reports precede the reads below, which therefore contain their writes.
         while self.step() {}

@@ -102,7 +102,7 @@ async fn pause_after(error: quorate::Error) -> quorate::Result<()> {
 
 /// Claims a job, and stores its result in the transaction that removes it from the queue.
 async fn do_job(store: &Store, session: &Session) -> quorate::Result<()> {
-    let claim = store.queue("work/jobs").claim(session).await?;
+    let claim = store.scoped("work/jobs").queue("q").claim(session).await?;
     let (job, token) = (claim.value_str()?.to_owned(), claim.token());
     sleep(JOB_TIME).await;
     let acked = claim.ack().then(Op::put(format!("work/done/{job}"), token.to_string())).await;

@@ -148,7 +148,7 @@ fn a_revoked_certificate_loses_its_open_connection() {
     member.wait_for_event(&["WARN rejected a client", "CN=revoked", "is revoked by"]);
     wait_until(|| listener.connections() == 1);
     kept.put("key", "value").wait().unwrap();
-    let error = revoked.queue("jobs").dequeue().timeout(super::TIMEOUT).wait().unwrap_err();
+    let error = revoked.queue("jobs").counts().timeout(super::TIMEOUT).wait().unwrap_err();
     assert!(error.is_refused(), "{error}");
 }
 

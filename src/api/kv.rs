@@ -221,7 +221,9 @@ impl Method for DeleteMethod {
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let range = context.store.scope().full_range(self.delete.range.clone())?;
-        context.write(&Command::Delete(DeleteCommand { range, ..self.delete }))
+        let delete = DeleteCommand { range, ..self.delete };
+        delete.check()?;
+        context.write(&Command::Delete(delete))
     }
 
     fn finish(

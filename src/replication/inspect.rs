@@ -216,8 +216,8 @@ impl<'a> NodeInspector<'a> {
         let sizes = [
             ("outgoing snapshot transfers", snapshots.outgoing.len(), members),
             // An iteration applies no further entry after `max_changes` changes, but its last entry
-            // can make up to `max_changes` more.
-            ("changes in one iteration", apply_queue.work_done, cx.settings.max_changes * 2),
+            // can make up to `max_changes` more. Each of these can be the transition of a job.
+            ("changes in one iteration", apply_queue.work_done, cx.settings.max_changes * 4 + 1),
             ("unprocessed effects", unprocessed, 0),
             ("reads for other members", snapshots.reading.len(), max_reads),
             ("bytes of responses to clients", response_bytes, MAX_CLIENT_RESPONSES_BYTES),

@@ -99,7 +99,10 @@ impl StateMachine {
             Command::Put(put) => Ok(put.apply(mvcc, leases)),
             Command::Delete(_) | Command::Txn(_) => self.start_proposal(proposal, client, command),
             Command::Job(job) => Ok(match job.validate(&mvcc.view(), 0) {
-                Ok(()) => CommandResponse::Job(self.change_jobs(0, |step| step.run(&job, 0))),
+                Ok(()) => {
+                    let max_changes = self.limits.max_changes;
+                    CommandResponse::Job(self.change_jobs(max_changes, |step| step.run(&job, 0)))
+                }
                 Err(rejection) => CommandResponse::Rejected(rejection),
             }),
             Command::Claim(claim) => {
@@ -152,7 +155,7 @@ impl StateMachine {
         }
     }
 
-    /// Changes jobs in one revision. Only the handling of deadlines stops at `max_changes`.
+    /// Changes jobs in one revision. Only deadlines and `Clear` stop at `max_changes`.
     fn change_jobs<T>(
         &mut self,
         max_changes: usize,

@@ -58,7 +58,7 @@ pub const SHORT_REASON_BYTES: usize = 128;
 /// The first character of generated ids, and of no other id.
 const GENERATED_ID_PREFIX: u8 = b'~';
 
-/// The number of keys that one [`JobChange::Clear`] removes, each with the rest of its job.
+/// The most keys that one [`JobChange::Clear`] removes, each with the rest of its job.
 pub const CLEARED_KEYS: usize = 256;
 
 /// A request that changes the jobs of a queue. It can be an operation of a transaction.

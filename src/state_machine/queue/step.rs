@@ -193,6 +193,9 @@ impl<'s, 'a> JobStep<'s, 'a> {
                 self.cancel(job);
             }
             self.delete(Bytes::copy_from_slice(kv.key()));
+            if self.step.is_full() {
+                break;
+            }
         }
         !first.is_empty()
     }

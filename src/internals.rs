@@ -80,6 +80,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::queue::Queue;
 use crate::{
     Backup, Call, Config, Error, Incarnation, KeyRange, KeyValue, NodeId, Result, Revision,
     Session, Store, Vfs,
@@ -180,6 +181,11 @@ pub fn found(node: &Arc<dyn Backend>, backup: Option<PathBuf>) -> Call<()> {
 /// Puts a key on one member only, as a bug would.
 pub fn corrupt_state(node: &crate::Node, key: &[u8], value: &[u8]) {
     node.corrupt_state(key, value);
+}
+
+/// Returns a queue whose values `decode` can refuse, like those of a typed queue.
+pub fn with_decoder(queue: &Queue, decode: fn(&[u8]) -> Result<Box<[u8]>>) -> Queue {
+    queue.with_decoder(decode)
 }
 
 pub fn client_server(node: &Arc<dyn Backend>) -> crate::client::ClientServer {

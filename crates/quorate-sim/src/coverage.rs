@@ -197,9 +197,16 @@ coverage! {
         LeaderOutranked = "a leader stops its work for a preferred candidate";
         LeadershipResumed = "a leadership is resumed";
         ObserverSkips = "an observer of an election skips changes";
-        ClaimedAgain = "an item of a queue is claimed again";
+        JobDuplicate = "the id of a new job is in use";
+        QueueFull = "a job is refused at the maximum length";
+        ClaimedAgain = "a job is claimed again";
         AckTooLate = "a claim is lost before it is acknowledged";
-        DequeueUnknown = "the outcome of a dequeue is unknown";
+        ClaimUndelivered = "a claim that no consumer has received is released";
+        ClaimTimedOut = "a claim reaches its time limit";
+        ClaimExpired = "a claim ends with an expired session";
+        ClaimCancelled = "a claimed job is cancelled";
+        JobUndecodable = "a job fails because it cannot be decoded";
+        JobDead = "a job ends as a dead letter";
         ParticipantLost = "a participant without a session leaves a double barrier";
     }
     Remote {

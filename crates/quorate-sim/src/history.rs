@@ -336,6 +336,8 @@ impl CallResponse {
     /// Converts the response to a transaction. `revision` is 0 for a nested transaction.
     pub fn of_txn(txn: &TxnCommandResponse, revision: Revision) -> Self {
         let responses = txn.responses.iter().map(|response| match response {
+            // No recorded call changes a job, so this matches no response of the model.
+            OpCommandResponse::Job(outcome) => Self::Compacted { revision: outcome.revision },
             OpCommandResponse::Range { revision, page } => Self::of_page(page, *revision),
             OpCommandResponse::Deferred { revision, range } => {
                 let mut scan = RangeScan::default();

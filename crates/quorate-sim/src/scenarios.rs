@@ -7,6 +7,7 @@ mod bystanders;
 mod clients;
 mod dropped_calls;
 mod failover;
+mod jobs;
 mod large_requests;
 mod members;
 mod message_sizes;
@@ -308,20 +309,5 @@ fn a_cluster_starts_from_a_backup_despite_faults() {
                 assert_eq!(read.count, 2, "{seed}, {profile:?}, {name}");
             }
         }
-    }
-}
-
-/// REC-41: the urgent item precedes the dequeue in the log, even if the consumer has not seen it.
-#[test]
-fn a_dequeue_returns_an_urgent_item_enqueued_concurrently() {
-    for steps in 0..10 {
-        let scenario = Scenario::new();
-        let queue = scenario.store(&scenario.leader).priority_queue("q");
-        scenario.wait(queue.enqueue(9, "late")).unwrap();
-        let urgent = queue.enqueue(1, "urgent");
-        scenario.cluster.spawn(async move { assert!(urgent.await.is_ok()) });
-        (0..steps).for_each(|_| assert!(scenario.cluster.shared.step()));
-        let item = scenario.wait(queue.try_dequeue()).unwrap().unwrap();
-        assert_eq!(item.value, "urgent", "after {steps} steps");
     }
 }

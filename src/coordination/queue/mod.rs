@@ -85,6 +85,11 @@ impl Queue {
         let encode = |value: &[u8]| Ok(Bytes::copy_from_slice(value));
         Self { store: store.clone(), name, encode, decode: |bytes| Ok(bytes.into()) }
     }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub(crate) fn with_decoder(&self, decode: fn(&[u8]) -> Result<Box<[u8]>>) -> Self {
+        Self { decode, ..self.clone() }
+    }
 }
 
 #[cfg(feature = "serde")]

@@ -15,12 +15,12 @@ use super::input::CaseReader;
 use super::members::{VOTERS, genesis};
 use super::store::{NESTED, RevisionWindow, StepDecoder};
 use quorate::internals::{
-    Announcement, BootId, COMMAND_HEADER_BYTES, ClaimTag, ClientStamp, Command, ConfState,
-    EnqueueCommand, Entry, EntryKind, InviteCommand, MAX_CHANGES, MAX_TTL_MS, MachineLimits,
-    MemberChange, MemberRejection, Origin, RangeSet, Restriction, StateMachine, TakeCommand,
-    UnclaimCommand, decode_proposal, decode_request, set_origin,
+    Announcement, BootId, COMMAND_HEADER_BYTES, ClaimCommand, ClaimRef, ClientStamp, Command,
+    ConfState, Entry, EntryKind, InviteCommand, JobChange, JobCommand, MAX_CHANGES, MAX_TTL_MS,
+    MachineLimits, MemberChange, MemberRejection, NewJob, OpCommand, Origin, RangeSet, Restriction,
+    RetryPolicy, StateMachine, decode_proposal, decode_request, set_origin,
 };
-use quorate::{FormatRange, Incarnation, Index, NodeId, Revision};
+use quorate::{FormatRange, Incarnation, Index, LeaseId, NodeId, Revision};
 
 /// The maximum number of entries in a case. Each entry can add a dedup window to the snapshots.
 const MAX_ENTRIES: usize = 100;
@@ -186,6 +186,7 @@ impl MachinePair {
         let snapshot = self.machine.snapshot();
         let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap();
         assert_eq!(restored.snapshot().hash(), snapshot.hash());
+        assert_eq!(restored.jobs(), self.never_restored.jobs());
         self.machine = restored;
         self.machine.set_limits(MachineLimits::with_max_changes(self.max_changes));
     }
@@ -287,19 +288,23 @@ pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
             Command::Renew { leases, scope: draw.scope() }
         }
         11 => Command::Tick { advance: draw.input.number() },
-        12 => {
-            let (queue, value, lease) = (draw.key(), draw.value(), draw.lease());
-            let priority = u16::from(draw.input.byte());
-            Command::Enqueue(EnqueueCommand { queue, priority, value, lease })
-        }
+        12 => Command::Job(job_command(&mut draw)),
         13 => {
-            let (queue, hint) = (draw.key(), draw.key());
-            let claim = draw.input.flag().then(|| claim(&mut draw));
-            Command::Take(TakeCommand { queue, hint, claim })
+            let (queue, lease) = (queue(draw.input), draw.lease().max(LeaseId::new(1)));
+            let (tag, time_limit) = (u32::from(draw.input.byte() % 2), span(draw.input));
+            let [max_attempts, first_backoff, max_backoff] = [(); 3].map(|()| draw.input.number());
+            let [first_backoff, max_backoff] =
+                [first_backoff, max_backoff].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+            let max_attempts = u16::try_from(max_attempts).unwrap_or(u16::MAX);
+            let policy = RetryPolicy { max_attempts, first_backoff, max_backoff };
+            Command::Claim(ClaimCommand { queue, lease, tag, time_limit, policy })
         }
         14 => {
-            let (queue, claim) = (draw.key(), claim(&mut draw));
-            Command::Unclaim(UnclaimCommand { queue, claim })
+            let mut txn = draw.txn(0);
+            let jobs = (0..=draw.input.below(4)).map(|_| job_command(&mut draw));
+            txn.success
+                .extend(jobs.filter(|job| job.change != JobChange::Clear).map(OpCommand::Job));
+            Command::Txn(txn)
         }
         _ => member_command(draw.input),
     }
@@ -351,6 +356,40 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
     Command::ChangeMembers(Box::new(change))
 }
 
-fn claim(draw: &mut StepDecoder<'_, '_>) -> ClaimTag {
-    ClaimTag { lease: draw.lease(), id: vec![draw.input.byte() % 2].into() }
+/// Returns a change of a job. Queues and ids come from a small set.
+fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
+    let (queue, kind) = (queue(draw.input), draw.input.byte() % 12);
+    let id = ["", "a", "b"][draw.input.below(3)].into();
+    let change = match kind {
+        0..4 => {
+            let (value, priority) = (draw.value(), u16::from(draw.input.byte() % 3));
+            let (delay, id_window) = (span(draw.input), u32::from(draw.input.byte()));
+            let max_len = draw.input.flag().then(|| draw.input.number());
+            JobChange::Enqueue(NewJob { id, value, priority, delay, id_window, max_len })
+        }
+        4 => JobChange::Cancel { id },
+        5 => JobChange::Retry { id },
+        6 => JobChange::Clear,
+        7 => JobChange::Unclaim { lease: draw.lease(), tag: u32::from(draw.input.byte() % 2) },
+        _ => {
+            let (token, lease) = (Revision::new(draw.input.number()), draw.lease());
+            let claim = ClaimRef { id, token, lease };
+            match kind {
+                8 => JobChange::Ack(claim),
+                9 => JobChange::Fail { claim, reason: "r".into(), is_permanent: draw.input.flag() },
+                10 => JobChange::Extend { claim, time_limit: span(draw.input) },
+                _ => JobChange::Release { claim, delay: span(draw.input) },
+            }
+        }
+    };
+    JobCommand { queue, change }
+}
+
+fn queue(input: &mut CaseReader<'_>) -> bytes::Bytes {
+    let scope: &[u8] = if input.flag() { b"a" } else { b"" };
+    [scope, b"\xffquorate/queue/q/"].concat().into()
+}
+
+fn span(input: &mut CaseReader<'_>) -> u64 {
+    input.number().min(MAX_TTL_MS)
 }

@@ -16,7 +16,7 @@
 //! The others check what clients observe. All members apply the same log entries in the same order,
 //! so [`replay`] executes them on the [reference model](model), and compares all responses with it.
 //! Watchers ([`watch`]), locks and other users of wait queues ([`lock`]), observers of
-//! elections ([`election`]), queues ([`queue`]) and barriers ([`barrier`]) are compared with the
+//! elections ([`election`]), job queues ([`jobs`]) and barriers ([`barrier`]) are compared with the
 //! same model. The deadline of a lease is compared with the time on its holder's clock when the
 //! first member ended the lease ([`lease`]).
 //!
@@ -55,13 +55,13 @@ mod bounds;
 mod clusters;
 pub mod election;
 mod formats;
+pub mod jobs;
 pub mod lease;
 mod lifecycle;
 pub mod lock;
 mod log;
 mod members;
 pub mod model;
-pub mod queue;
 pub mod replay;
 mod state;
 mod term_log;

@@ -11,6 +11,7 @@ use std::ops::{Bound, RangeInclusive};
 
 use bytes::Bytes;
 
+use super::jobs::{is_queue_key, reserved_prefix};
 use crate::history::{CallError, CallResponse, Kv, Operation, requested};
 use quorate::internals::{
     DeleteCommand, PutCommand, Query, Record, RevisionBounds, StateMachine, TxnCommand, key_value,
@@ -99,6 +100,9 @@ impl Model {
     /// keeps the value or lease of its key, the key must exist (`KV-34`, `KV-35`, `KV-38`).
     fn check_put(&self, put: &PutCommand) -> Result<(), CallError> {
         let is_in_scope = |scope: &Bytes| put.key.starts_with(scope) && put.key != *scope;
+        if is_queue_key(&put.key) {
+            return Err(CallError::Other);
+        }
         if put.lease.get() > 0 && !self.leases.get(&put.lease).is_some_and(is_in_scope) {
             return Err(CallError::Other);
         }
@@ -125,9 +129,14 @@ impl Model {
     }
 
     /// Deletes all keys of a range at one revision (`KV-51`). An empty range changes nothing
-    /// (`KV-52`).
+    /// (`KV-52`). Reserved keys stay, unless the range starts among them. Keys of queues stay.
     fn delete(&mut self, delete: &DeleteCommand, at: Revision) -> CallResponse {
-        let mut prev: Vec<Kv> = self.live(&delete.range, self.revision).cloned().collect();
+        let is_meant = |key: &[u8]| {
+            reserved_prefix(key).is_none_or(|prefix| delete.range.start().starts_with(prefix))
+        };
+        let live = self.live(&delete.range, self.revision);
+        let mut prev: Vec<Kv> =
+            live.filter(|kv| is_meant(&kv.key) && !is_queue_key(&kv.key)).cloned().collect();
         for kv in &prev {
             self.record_change(at, kv.key.clone(), None);
         }
@@ -233,6 +242,10 @@ impl Model {
         }
     }
 
+    pub fn has_lease(&self, lease: LeaseId) -> bool {
+        self.leases.contains_key(&lease)
+    }
+
     /// Returns all leases in the order of their ids, with their scopes and their keys.
     pub fn leases(&self) -> Vec<(LeaseId, Bytes, Vec<Bytes>)> {
         let all = self.leases.iter();
@@ -259,6 +272,16 @@ impl Model {
         self.revision = change.at.0;
         self.keys.entry(change.key.clone()).or_default().push(self.changes.len());
         self.changes.push(change);
+    }
+
+    /// Replaces the changes of the newest or the next revision, and returns the previous ones.
+    pub fn replace_revision(&mut self, at: Revision, changes: Vec<Change>) -> Vec<Change> {
+        let replaced = self.changes.split_off(self.changes.partition_point(|it| it.at.0 < at));
+        for change in &replaced {
+            self.keys.get_mut(&change.key).and_then(Vec::pop);
+        }
+        changes.into_iter().for_each(|change| self.add(change));
+        replaced
     }
 
     /// Returns the changes of these revisions, in order.

@@ -20,22 +20,24 @@
 
 mod calls;
 pub mod clients;
+mod jobs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::calls::AppliedWrite;
 use self::clients::{ReplayedClients, remove_page_limits};
+use self::jobs::{REBUILD_INTERVAL, changes_jobs};
 use super::formats::AnnouncedFormats;
+use super::jobs::{ReferenceJobs, StoredJobs};
 use super::model::{Change, Model};
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
 use quorate::internals::{
-    BootId, Command, CommandResponse, ConfState, Entry, EntryKind, MachineLimits, NodeCore,
-    OpCommand, Origin, Record, Rejection, StateMachine, decode_proposal,
+    BootId, Command, CommandResponse, ConfState, Entry, EntryKind, MachineLimits, NodeCore, Origin,
+    Record, Rejection, StateMachine, decode_proposal,
 };
 use quorate::{ClusterId, Incarnation, Index, NodeId, Revision, Term};
 
@@ -46,6 +48,8 @@ pub type SharedReplay = Arc<Mutex<Replay>>;
 #[derive(Debug, Default)]
 pub struct Replay {
     pub model: Model,
+    pub jobs: ReferenceJobs,
+    stored_jobs: StoredJobs,
     pub clients: ReplayedClients,
     /// Applies the same entries as the model. `None` until a cluster has opened.
     machine: Option<StateMachine>,
@@ -143,6 +147,9 @@ impl Replay {
                 ));
             };
             self.apply(entry, view.conf)?;
+            if index.get().is_multiple_of(REBUILD_INTERVAL) {
+                self.check_rebuilt_index()?;
+            }
         }
         let known = self.committed.keys().next_back().copied().or(self.last_index());
         let new = view.log.entries.iter_from(known.unwrap_or_default().next().get());
@@ -158,6 +165,9 @@ impl Replay {
                  {revision} and compacted revision {compacted}"
             ));
         }
+        if self.last_index() == Some(view.applied.index) && state != before {
+            self.check_job_index(core.machine(), "a member")?;
+        }
         Ok(())
     }
 
@@ -170,6 +180,7 @@ impl Replay {
         let mut machine = restored.map_err(|error| error.to_string())?;
         machine.set_limits(self.limits);
         self.model = Model::of_state(&machine);
+        self.initialize_jobs(&machine)?;
         (self.machine, self.cluster) = (Some(machine), Some(core.address().cluster));
         Ok(())
     }
@@ -189,7 +200,7 @@ impl Replay {
             let changed = machine.apply_conf(entry, conf.clone());
             return changed.map_err(|error| error.to_string());
         }
-        let format = machine.format();
+        let (format, was_unfinished) = (machine.format(), machine.unfinished_since().is_some());
         let applied = machine.apply(entry).map_err(|error| error.to_string())?;
         machine.publish();
         let revision = machine.mvcc().revision();
@@ -200,7 +211,12 @@ impl Replay {
         let (may_apply, stamp) = (self.may_apply(&origin), restriction.client.as_ref());
         if may_apply {
             let checked = self.clients.check_proposal(&command, stamp, &applied.response);
+            let checked =
+                checked.and(self.check_job_clock(entry.term, &command, &applied.response));
             checked.map_err(|message| format!("entry {}: {message}", entry.index))?;
+        }
+        if !was_unfinished {
+            self.jobs.begin_command();
         }
         if let (Command::Txn(txn), Some(_)) = (&mut command, stamp) {
             remove_page_limits(txn);
@@ -221,7 +237,7 @@ impl Replay {
         let origin = applied.origin.unwrap_or(origin);
         if may_apply {
             let index = entry.index;
-            self.execute(index, &origin, command, &applied.response, revision)
+            self.execute(index, &origin, command, &applied.response)
                 .map_err(|message| format!("entry {index}: {message}"))?;
         }
         if revision != self.model.revision() {
@@ -255,21 +271,17 @@ impl Replay {
         origin: &Origin,
         sent: Option<SentCommand>,
         response: &CommandResponse,
-        revision: Revision,
     ) -> CheckOutcome {
         let (command, client) = sent.map(|sent| (sent.command, sent.client)).unzip();
-        let whole_store = Bytes::new();
         match response {
             CommandResponse::Postponed | CommandResponse::Superseded => return Ok(()),
             CommandResponse::Repeated(_) | CommandResponse::Rejected(Rejection::OriginUnknown) => {
                 self.record_applied(origin);
                 return Ok(());
             }
-            CommandResponse::Ticked { expired } => {
-                expired.iter().for_each(|lease| self.model.revoke(*lease, &whole_store));
-                return Ok(());
-            }
-            CommandResponse::Revoked { lease, .. } => self.model.revoke(*lease, &whole_store),
+            CommandResponse::Ticked { expired } => return self.execute_tick(expired),
+            // Only an expiry that takes several entries has no command.
+            CommandResponse::Revoked { lease, .. } => self.end_lease(*lease, command.is_none())?,
             CommandResponse::Granted { lease, .. } => {
                 if let Some(Command::Grant { scope, .. }) = &command {
                     self.model.grant(*lease, scope);
@@ -277,9 +289,12 @@ impl Replay {
             }
             _ => {}
         }
-        let op = command.filter(|command| !enqueues(command)).and_then(Operation::of_command);
+        if let Some(command) = command.as_ref().filter(|command| changes_jobs(command)) {
+            self.record_applied(origin);
+            return self.execute_job_command(command, response);
+        }
+        let op = command.and_then(Operation::of_command);
         let Some((op, response)) = op.zip(CallResponse::of_command(response)) else {
-            self.copy_changes(revision);
             self.record_applied(origin);
             return Ok(());
         };
@@ -308,23 +323,11 @@ impl Replay {
         }
     }
 
-    /// Copies the changes up to `revision` from the state machine to the model.
-    ///
-    /// This handles the commands that the model does not implement.
-    fn copy_changes(&mut self, revision: Revision) {
-        let next = self.model.revision().next();
-        let Some(machine) = self.machine.as_ref().filter(|_| next <= revision) else { return };
-        let mut changes = Vec::new();
-        // Ignore errors: after an error the model's revision is too low, which `apply` detects.
-        let add = |record: &_| changes.push(Change::from(record));
-        machine.reader().replay((next, 0), usize::MAX, add).ok();
-        changes.into_iter().for_each(|change| self.model.add(change));
-    }
-
     /// Compares the final state of a member with the model.
     ///
     /// One member is enough, because `state.rs` checks that all members have the same state.
     fn check_end(&self, core: &NodeCore) -> CheckOutcome {
+        self.check_rebuilt_index()?;
         let snapshot = core.machine().snapshot();
         // The private machine has all values, so the check does not read the member's disk.
         let whole = |record: &Record| {
@@ -345,13 +348,6 @@ impl Replay {
             None => Ok(()),
         }
     }
-}
-
-/// Returns whether a transaction adds an item to a queue. The model has no queues: `queue.rs`
-/// checks them.
-fn enqueues(command: &Command) -> bool {
-    let is_enqueue = |op: &OpCommand| matches!(op, OpCommand::Enqueue(_));
-    matches!(command, Command::Txn(txn) if txn.success.iter().any(is_enqueue))
 }
 
 /// The checker that observes members for the replay.

@@ -300,7 +300,7 @@ impl fmt::Display for AsEdn<'_, OpCommand> {
             OpCommand::Put(put) => AsEdn(put).fmt(f),
             OpCommand::Delete(delete) => AsEdn(delete).fmt(f),
             OpCommand::Txn(txn) => AsEdn(txn).fmt(f),
-            OpCommand::Enqueue(_) => f.write_str("{:type :enqueue}"),
+            OpCommand::Job(_) => f.write_str("{:type :job}"),
         }
     }
 }

@@ -5,8 +5,10 @@ use std::time::Duration;
 use super::{Scenario, TTL};
 use crate::selftest::watch_checks::WatchChecks;
 use crate::selftest::workload::hostile::stall;
+use crate::selftest::workload::jobs::QUEUES;
 use crate::{Builder, Seed};
 use quorate::internals::Settings;
+use quorate::queue::JobState;
 use quorate::watch::WatchUpdate;
 use quorate::{Access, Config, KeyRange, LeaseId, Op, Revision, Store};
 
@@ -14,7 +16,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 impl Scenario {
     /// Creates a cluster whose log is replayed, so that the stamps of clients are checked.
-    fn replayed(builder: Builder) -> Self {
+    pub(super) fn replayed(builder: Builder) -> Self {
         let cluster = builder.build().unwrap();
         WatchChecks::new(&cluster, u64::MAX);
         let leader = cluster.wait_for_leader().unwrap();
@@ -90,8 +92,9 @@ fn another_member_returns_the_whole_response_to_a_write() {
 
     scenario.wait(store.queue("jobs").enqueue("first")).unwrap();
     scenario.wait(store.queue("jobs").enqueue("second")).unwrap();
-    let item = scenario.lose_response("worker", store.queue("jobs").dequeue(), || ());
-    assert_eq!(item.unwrap().value, "first");
+    let session = scenario.wait(store.session(TTL * 10)).unwrap();
+    let job = scenario.lose_response("worker", store.queue("jobs").claim(&session), || ());
+    assert_eq!(job.unwrap().value(), b"first");
 }
 
 /// The next member knows the write only from a snapshot, which has no previous values.
@@ -240,38 +243,50 @@ fn a_dead_client_loses_its_locks_and_claims() {
     let store = scenario.client("worker", "a");
     let session = scenario.wait(store.session(TTL)).unwrap();
     let guard = scenario.wait(store.lock("l").acquire(&session)).unwrap();
-    scenario.wait(store.queue("jobs").enqueue("job")).unwrap();
+    scenario.wait(store.queue("jobs").enqueue("job").id("job")).unwrap();
     let _claim = scenario.wait(store.queue("jobs").claim(&session)).unwrap();
     scenario.cluster.crash_client("worker").unwrap();
     scenario.run(session.ttl() - SECOND);
     assert!(guard.is_lost() && scenario.count("l/") == 1, "a broken link revokes nothing");
     scenario.run(SECOND * 2);
-    assert_eq!((scenario.count("l/"), scenario.count("jobs/")), (0, 1));
+    assert_eq!(scenario.count("l/"), 0);
+    let job = scenario.wait(scenario.store("a").queue("jobs").info("job")).unwrap().unwrap();
+    assert!(job.state != JobState::Claimed && job.failures == 1, "{job:?}");
 }
 
 #[test]
-fn an_item_causes_one_take_however_many_clients_wait() {
+fn a_job_causes_one_claim_however_many_clients_wait() {
     let scenario = Scenario::for_clients();
     let clients = (0..8).map(|number| scenario.client(&format!("worker{number}"), "a"));
-    let waiting: Vec<_> = clients.map(|it| scenario.start(it.queue("jobs").dequeue())).collect();
-    for items in 1..=3 {
+    let waiting = clients.map(|client| {
+        let session = scenario.wait(client.session(TTL * 10)).unwrap();
+        (scenario.start(client.queue("jobs").claim(&session)), session)
+    });
+    let waiting: Vec<_> = waiting.collect();
+    for jobs in 1..=3 {
         let before = scenario.applied_entries();
         scenario.wait(scenario.store("b").queue("jobs").enqueue("job")).unwrap();
         // Later, the clients would spread over the members.
-        scenario.run(SECOND / 4);
-        assert_eq!(scenario.applied_entries() - before, 2);
-        assert_eq!(waiting.iter().filter(|slot| slot.lock().is_some()).count(), items);
+        scenario.run(SECOND / 20);
+        assert_eq!(
+            scenario.applied_entries() - before,
+            4,
+            "an enqueue and a claim, with their ticks"
+        );
+        assert_eq!(waiting.iter().filter(|(slot, _)| slot.lock().is_some()).count(), jobs);
     }
 }
 
 #[test]
-fn a_client_that_never_reads_does_not_keep_an_item_from_others() {
+fn a_client_that_never_reads_does_not_keep_a_job_from_others() {
     let scenario = Scenario::for_clients();
     let cluster = scenario.cluster.clone();
-    let stalled = scenario.start(async move { stall(&cluster, "a", vec!["jobs".into()]).await });
-    let item = scenario.start(scenario.client("worker", "a").queue("jobs").dequeue());
-    scenario.wait(scenario.store("b").queue("jobs").enqueue("job")).unwrap();
+    let stalled = scenario.start(async move { stall(&cluster, "a", &QUEUES[..1]).await });
+    let store = scenario.client("worker", "a");
+    let session = scenario.wait(store.session(TTL)).unwrap();
+    let job = scenario.start(QUEUES[0].open(&store).claim(&session));
+    scenario.wait(QUEUES[0].open(&scenario.store("b")).enqueue("job")).unwrap();
     scenario.run(SECOND);
-    assert!(item.lock().take().unwrap().is_ok() && stalled.lock().is_none());
+    assert!(job.lock().take().unwrap().is_ok() && stalled.lock().is_none());
     scenario.cluster.settle().unwrap();
 }

@@ -273,7 +273,7 @@ fn log_terms(core: &NodeCore) -> String {
 /// Formats the lease clock, and the remaining time of each lease in milliseconds.
 fn format_leases(core: &NodeCore) -> String {
     let leases = core.machine().leases();
-    let mut text = format!(" lease clock {}", leases.clock());
+    let mut text = format!(" lease clock {}", leases.clock().now);
     for id in leases.ids_by_expiry() {
         let Some(info) = core.lease_info(id, &LeaseFilter::default()) else { continue };
         let (remaining, granted) = (info.remaining_ttl.as_millis(), info.granted_ttl.as_millis());

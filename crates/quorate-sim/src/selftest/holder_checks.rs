@@ -5,6 +5,7 @@
 //! directly.
 
 mod guard;
+mod jobs;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -16,10 +17,10 @@ use parking_lot::Mutex;
 pub(crate) use self::guard::{Guard, QueueGuard};
 use crate::check::barrier::{self, BarrierRound, BarrierRounds};
 use crate::check::election::{ObservedLeader, ObserverHistory};
+use crate::check::jobs::JobCalls;
 use crate::check::lease::{LeaseChecker, Leases, Reliance};
 use crate::check::lock::{HoldMode, QueueName, WaitQueues};
 use crate::check::model::Model;
-use crate::check::queue::{ReceivedItem, WorkQueues};
 use crate::check::replay::SharedReplay;
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
@@ -46,7 +47,7 @@ pub(crate) struct HolderChecks {
 #[derive(Default)]
 pub(crate) struct HolderRecords {
     pub(crate) wait_queues: WaitQueues,
-    pub(crate) queues: WorkQueues,
+    pub(crate) jobs: JobCalls,
     /// The states that each election observer has returned, keyed by client number.
     pub(crate) observers: BTreeMap<u64, ObserverHistory>,
     rounds: BarrierRounds,
@@ -168,24 +169,6 @@ impl HolderChecks {
     ) {
         self.check(|_, model| WaitQueues::check_resumed(model, name, key, guard.token(), since));
         self.add_guard(name, HoldMode::Exclusive, holder, guard);
-    }
-
-    /// Checks and records that a client claimed an item. Two clients never rely on the same item.
-    pub(crate) fn check_claimed(
-        &self,
-        item: &ReceivedItem,
-        holder: LeaseHolder,
-        claim: &Arc<dyn Guard>,
-    ) {
-        let is_claimed_again = self.check(|_, model| {
-            WorkQueues::check_claimed(model, item, claim.token())?;
-            Ok(WorkQueues::is_claimed_again(model, item, claim.token()))
-        });
-        if is_claimed_again {
-            self.cluster.record_rare_path(RarePath::ClaimedAgain);
-        }
-        let name = QueueName::of(&item.queue, '#', item.revision);
-        self.add_guard(&name, HoldMode::Exclusive, holder, claim);
     }
 
     /// Checks and records that a client entered a double barrier for `count` participants.
@@ -324,13 +307,11 @@ impl HolderChecks {
         waiting.next()
     }
 
-    /// Runs the checks of wait queues, work queues and observers that need the complete log.
+    /// Runs the checks of wait queues, jobs and observers that need the complete log.
     pub(crate) fn check_end(&self) -> Result<(), Failure> {
-        // Items may remain in the work queues if the cluster has no quorum.
-        let has_quorum = self.cluster.has_quorum();
+        self.check_end_of_jobs();
         self.check(|records, model| {
             records.wait_queues.check_end(model)?;
-            records.queues.check_end(model, has_quorum)?;
             records.observers.values().try_for_each(|seen| seen.check(model))
         });
         let expired_in_later_term = self.leases.lock().expired_in_later_term();

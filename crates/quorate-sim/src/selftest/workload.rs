@@ -4,6 +4,7 @@ mod draw;
 mod endpoints;
 mod holder;
 pub(crate) mod hostile;
+pub(crate) mod jobs;
 mod perform;
 mod waker;
 mod watch;
@@ -12,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub(crate) use self::endpoints::Endpoints;
-pub(crate) use self::holder::{HolderWorkload, election_names, is_priority_queue, queue_names};
+pub(crate) use self::endpoints::{Endpoint, Endpoints};
+pub(crate) use self::holder::{HolderWorkload, election_names};
 pub(crate) use self::perform::CheckedCaller;
 pub(crate) use self::watch::WatchWorkload;
 #[cfg(test)]

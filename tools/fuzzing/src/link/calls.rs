@@ -125,7 +125,9 @@ async fn use_leases(store: Store, kind: u8, key: Bytes) -> Result<()> {
         }
         11 => {
             store.queue(&key).enqueue("item").await?;
-            black_box(format!("{:?}", store.queue(&key).dequeue().await?));
+            let job = store.queue(&key).claim(&session).await?;
+            job.fail("reason").await?;
+            black_box(format!("{job:?} {:?}", store.queue(&key).info(job.id()).await?));
         }
         _ => {
             store.queue(&key).enqueue("item").await?;

@@ -279,7 +279,10 @@ fn lookup(input: &mut CaseReader<'_>) -> Option<Lookup> {
             let lease = if flag { draw.lease() } else { LeaseId::new(0) };
             Lookup::AwaitKeyGone(KeyIdentity { key: draw.key(), create_revision: revision, lease })
         }
-        10 => Lookup::AwaitItem([&draw.key(), &b"/"[..usize::from(!flag)]].concat().into()),
+        10 => {
+            let name: &[u8] = if flag { b"/" } else { b"\xffquorate/queue/q/" };
+            Lookup::AwaitJob([&draw.key(), name].concat().into())
+        }
         _ => {
             let success = vec![OpCommand::Range(draw.query())];
             Lookup::Keys { txn: TxnCommand { success, ..TxnCommand::default() }, freshness }

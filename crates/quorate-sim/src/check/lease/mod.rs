@@ -129,6 +129,13 @@ impl Leases {
         }
     }
 
+    /// Records a lease whose session no client can observe, unless the lease is known.
+    pub fn begin_if_unknown(&mut self, lease: LeaseId, from: Index, term: Term) {
+        if !self.leases.contains_key(&lease) {
+            self.begin(lease, Duration::ZERO, from, term);
+        }
+    }
+
     /// Records that a client may revoke the lease from now on.
     pub fn record_revoke(&mut self, lease: LeaseId) {
         if let Some(record) = self.leases.get_mut(&lease).filter(|it| it.ended.is_none()) {

@@ -6,7 +6,7 @@
 
 use super::{CallError, CallResponse, Kv, Model, TxnCommand};
 use quorate::Revision;
-use quorate::internals::{CompareCondition, CompareOperator, CompareTarget, OpCommand};
+use quorate::internals::{CompareCondition, CompareOperator, CompareTarget, JobCommand, OpCommand};
 
 /// The branch that a transaction takes, with the branches that its nested transactions take.
 struct ChosenBranch<'a> {
@@ -18,6 +18,17 @@ struct ChosenBranch<'a> {
 enum ChosenOp<'a> {
     Op(&'a OpCommand),
     Txn(ChosenBranch<'a>),
+}
+
+impl<'a> ChosenBranch<'a> {
+    fn jobs(&self) -> Vec<&'a JobCommand> {
+        let jobs = self.steps.iter().flat_map(|step| match step {
+            ChosenOp::Op(OpCommand::Job(job)) => vec![job],
+            ChosenOp::Op(_) => Vec::new(),
+            ChosenOp::Txn(nested) => nested.jobs(),
+        });
+        jobs.collect()
+    }
 }
 
 impl Model {
@@ -38,6 +49,11 @@ impl Model {
             _ => CallResponse::Compacted { revision: now }, // a write: matches no response
         });
         CallResponse::Txn { revision: now, succeeded, responses: responses.collect() }
+    }
+
+    /// Returns the operations on jobs in the branches that a transaction would take now.
+    pub fn chosen_jobs<'a>(&self, txn: &'a TxnCommand) -> Vec<&'a JobCommand> {
+        self.choose_branch(txn, self.revision).jobs()
     }
 
     /// Chooses the branches.
@@ -69,9 +85,7 @@ impl Model {
         branch.steps.iter().try_for_each(|step| match step {
             ChosenOp::Op(OpCommand::Put(put)) => self.check_put(put),
             ChosenOp::Op(OpCommand::Range(query)) => self.check_readable(query.at),
-            ChosenOp::Op(OpCommand::Delete(_) | OpCommand::Txn(_) | OpCommand::Enqueue(_)) => {
-                Ok(())
-            }
+            ChosenOp::Op(OpCommand::Delete(_) | OpCommand::Txn(_) | OpCommand::Job(_)) => Ok(()),
             ChosenOp::Txn(branch) => self.check_branch(branch),
         })
     }
@@ -85,9 +99,9 @@ impl Model {
                 ChosenOp::Op(OpCommand::Put(put)) => self.put(put, at),
                 ChosenOp::Op(OpCommand::Delete(delete)) => self.delete(delete, at),
                 ChosenOp::Op(OpCommand::Range(query)) => self.read_range(query, self.revision),
-                // `choose_branch` turns nested transactions into `ChosenOp::Txn`, and the model
-                // never receives an enqueue.
-                ChosenOp::Op(OpCommand::Txn(_) | OpCommand::Enqueue(_)) => continue,
+                // `choose_branch` turns nested transactions into `ChosenOp::Txn`, and jobs have
+                // a model of their own.
+                ChosenOp::Op(OpCommand::Txn(_) | OpCommand::Job(_)) => continue,
                 ChosenOp::Txn(branch) => {
                     let (revision, responses) = (Revision::default(), self.run(branch, at));
                     CallResponse::Txn { revision, succeeded: branch.succeeded, responses }

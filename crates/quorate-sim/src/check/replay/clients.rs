@@ -210,7 +210,7 @@ fn is_forbidden_txn(txn: &TxnCommand) -> bool {
             OpCommand::Delete(delete) => is_forbidden_write(&delete.range, delete.prev),
             OpCommand::Range(query) => is_forbidden_read(&query.range),
             OpCommand::Txn(nested) => is_forbidden_txn(nested),
-            OpCommand::Enqueue(_) => true,
+            OpCommand::Job(_) => true,
         })
 }
 

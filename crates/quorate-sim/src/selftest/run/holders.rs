@@ -2,6 +2,7 @@
 
 mod cleanup;
 mod expiry;
+mod jobs;
 mod participants;
 
 use std::time::Duration;
@@ -57,6 +58,7 @@ pub(super) fn check_after_faults(
     if let Some(key) = leftover.filter(|_| cluster.remaining_ttls().is_empty()) {
         cluster.fail(format!("REC-25: no lease is left, but the key {key} still exists"));
     }
+    jobs::drain_queues(endpoints, settings, checks)?;
     check_sessions(endpoints, settings, checks)
 }
 
@@ -86,8 +88,7 @@ fn check_sessions(
     let begun = cluster.clock().now();
     if let (Some(one), Some(other)) = (participants.first(), participants.last()) {
         cleanup::check_cleanup(cluster, settings, checks, one, other)?;
-        cleanup::drain_queues(cluster, checks, &other.store)?;
-        participants::check_queue(cluster, settings, &participants)?;
+        jobs::check_waiting_consumers(cluster, settings, &participants)?;
         participants::check_barrier(cluster, settings, &participants)?;
         participants::check_double_barrier(cluster, settings, &participants)?;
         participants::check_priority(cluster, settings, one, other)?;

@@ -101,7 +101,7 @@ impl Endpoints {
     }
 
     /// Draws a running member, or a client that may do everything.
-    pub(super) fn draw(&self, rng: &mut SimRng) -> Option<Endpoint> {
+    pub(crate) fn draw(&self, rng: &mut SimRng) -> Option<Endpoint> {
         self.draw_client(rng, 1).or_else(|| self.draw_member(rng))
     }
 

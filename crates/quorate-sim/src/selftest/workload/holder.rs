@@ -8,11 +8,11 @@
 //! - It compares each observation of its session with the clock of the member and with earlier
 //!   observations (`REC-2`).
 //! - With the session, it acquires locks and permits and takes part in elections (`request.rs`,
-//!   `lock.rs`, `election.rs`), takes items from queues (`queue.rs`) and waits at barriers
+//!   `lock.rs`, `election.rs`), claims jobs (`queue.rs`) and waits at barriers
 //!   (`barrier.rs`).
 //! - Sometimes it uses a lease without a session, and may or may not renew it.
 //!
-//! Other clients only observe elections.
+//! Other clients only observe elections, or enqueue jobs, run workers and manage the queues.
 
 mod barrier;
 mod election;
@@ -28,7 +28,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::election::AbandonedLeadership;
-pub(crate) use self::queue::{is_priority_queue, queue_names};
 pub(crate) use self::request::election_names;
 use super::endpoints::{Endpoint, Endpoints};
 use super::waker::with_timeout;
@@ -41,8 +40,11 @@ use quorate::internals::{Instant, SessionInternals, deadline};
 use quorate::lease::OpenSession;
 use quorate::{LeaseId, Result, Session};
 
-/// The number of the client that enqueues items.
+/// The number of the client that enqueues jobs.
 const PRODUCER: u64 = 1;
+
+/// The maximum number of clients that run the workers of queues.
+const MAX_WORKERS: u64 = 4;
 
 /// The maximum delay between the loss of a session and the wake-up of a task that awaits it.
 ///
@@ -99,7 +101,8 @@ impl HolderWorkload {
         cluster.randomize_clock_offsets(&mut self.rng);
         let mut observers = 0;
         let shared = Arc::<SharedByHolders>::default();
-        for number in 0..self.count.max(PRODUCER) + 1 {
+        let (count, workers) = (self.count.max(PRODUCER) + 1, self.rng.below(MAX_WORKERS + 1));
+        for number in 0..=count + workers {
             let holder = Holder {
                 number,
                 cluster: cluster.clone(),
@@ -111,7 +114,11 @@ impl HolderWorkload {
                 puts: 0,
                 leaked: Vec::new(),
             };
-            if number % 3 == 2 {
+            if number > count {
+                cluster.spawn(holder.run_workers());
+            } else if number == count {
+                cluster.spawn(holder.manage_jobs());
+            } else if number % 3 == 2 {
                 observers += 1;
                 cluster.spawn(holder.observe());
             } else if number == PRODUCER {
@@ -134,12 +141,10 @@ struct SharedByHolders {
     abandoned: Mutex<Vec<AbandonedLeadership>>,
     /// The guards of the abandoned leaderships. Dropping them would delete the keys.
     abandoned_guards: Mutex<Vec<Arc<dyn Guard>>>,
-    /// The number of clients that are still running, not counting observers and the producer.
+    /// The number of clients that are still running and use sessions of their own.
     active_clients: AtomicUsize,
     /// The queues and barriers at which clients wait, once for each waiting client.
     waiting: Mutex<Vec<Bytes>>,
-    /// Queue handles that several clients of the same process share.
-    handles: Mutex<Vec<queue::SharedQueueHandle>>,
 }
 
 /// A client that uses leases.

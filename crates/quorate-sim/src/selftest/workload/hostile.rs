@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::endpoints::Endpoints;
-use super::queue_names;
+use super::jobs::{QUEUES, SimQueue};
 use super::waker::with_timeout;
 use crate::check::replay::clients::{GUEST, guest_access};
 use crate::cluster::Cluster;
@@ -16,9 +16,9 @@ use crate::coverage::RarePath;
 use crate::rng::SimRng;
 use quorate::client::Link;
 use quorate::internals::{
-    COMMAND_HEADER_BYTES, ClientFrame, Command, CommandResponse, EventFilter, LeaseFilter,
-    LinkStream, Lookup, MAX_WINDOW_BYTES, MemberFrame, MemberMessage, PutCommand, RelayedWrite,
-    Response, TakeCommand, whole_frame,
+    COMMAND_HEADER_BYTES, ClaimCommand, ClientFrame, Command, CommandResponse, EventFilter,
+    JobChange, JobCommand, LeaseFilter, LinkStream, Lookup, MAX_WINDOW_BYTES, MemberFrame,
+    MemberMessage, PutCommand, RelayedWrite, Response, RetryPolicy, whole_frame,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
@@ -41,20 +41,20 @@ pub(crate) async fn run_hostile(endpoints: Endpoints, mut rng: SimRng, until: Du
         if rng.chance(500_000) {
             with_timeout(&clock, limit, forge(&endpoints, &member.name, &mut rng)).await;
         } else {
-            with_timeout(&clock, limit, stall(cluster, &member.name, queue_names())).await;
+            with_timeout(&clock, limit, stall(cluster, &member.name, &QUEUES)).await;
         }
     }
 }
 
-/// Waits for items and events, and then sends as much as possible without ever reading.
-pub(crate) async fn stall(cluster: &Cluster, member: &str, queues: Vec<Bytes>) -> Option<()> {
+/// Waits for jobs and events, and then sends as much as possible without ever reading.
+pub(crate) async fn stall(cluster: &Cluster, member: &str, queues: &[SimQueue]) -> Option<()> {
     let mut raw = RawLink::open(cluster, member, "stalled", Access::all()).await?;
     raw.send(&watch_all(1));
     for (id, queue) in (2..).zip(queues) {
-        raw.send(&lookup(id, &Lookup::AwaitItem([&queue[..], b"/"].concat().into())));
+        raw.send(&lookup(id, &Lookup::AwaitJob(queue.directory())));
     }
     drop(raw.link.poll_output(&mut Context::from_waker(Waker::noop())));
-    let (flood, mut bytes) = (lookup(0, &Lookup::AwaitItem(vec![b'/'; 8 << 10].into())), 0);
+    let (flood, mut bytes) = (lookup(0, &Lookup::AwaitJob(vec![b'/'; 8 << 10].into())), 0);
     while raw.link.wants_input() {
         bytes += raw.send(&flood);
         if bytes > MAX_UNPROCESSED_BYTES {
@@ -92,7 +92,7 @@ async fn forge(endpoints: &Endpoints, member: &str, rng: &mut SimRng) -> Option<
 fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) -> ClientFrame {
     let replay = endpoints.replay.lock();
     let lease = rng.pick(&replay.model.leases()).map_or(LeaseId::new(1), |(lease, ..)| *lease);
-    let (allowed, queue) = (PutCommand::new("n/forged".into(), "1".into()), "k/jobs/0/".into());
+    let (allowed, queue) = (PutCommand::new("n/forged".into(), "1".into()), QUEUES[1].directory());
     let (scope, any_grant) = (Bytes::new(), Index::default());
     let write = |origin, sequence, command: Command| {
         let command = command.encode().freeze().slice(COMMAND_HEADER_BYTES..);
@@ -100,9 +100,9 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
         let write = RelayedWrite { origin, sequence, watermark, timeout, is_physical, command };
         ClientFrame::Write(write)
     };
-    let command = match rng.below(10) {
+    let command = match rng.below(11) {
         0 => return watch_all(id),
-        1 => return lookup(id, &Lookup::AwaitItem(queue)),
+        1 => return lookup(id, &Lookup::AwaitJob(queue)),
         2 => {
             let filter = LeaseFilter::default();
             return lookup(id, &Lookup::Lease { lease, filter, with_keys: true });
@@ -115,7 +115,11 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
         5 => Command::Put(PutCommand { key: "a".into(), ..allowed }),
         6 => Command::Revoke { lease, granted_at: any_grant, scope },
         7 => Command::Renew { leases: vec![(lease, any_grant)], scope },
-        8 => Command::Take(TakeCommand { queue, hint: Bytes::new(), claim: None }),
+        8 => {
+            let policy = RetryPolicy::default();
+            Command::Claim(ClaimCommand { queue, lease, tag: 0, time_limit: 0, policy })
+        }
+        9 => Command::Job(JobCommand { queue, change: JobChange::Clear }),
         _ => Command::Tick { advance: 1_000_000 },
     };
     write(own, id, command)

@@ -189,9 +189,9 @@ fn to_public_op(op: &OpCommand) -> quorate::Op {
             let nested = quorate::Op::txn().when(txn.compares.iter().map(condition));
             nested.then(to_public_ops(&txn.success)).or_else(to_public_ops(&txn.failure)).into()
         }
-        // Random calls never contain an enqueue, so this arm returns an empty transaction.
-        // `holder/queue.rs` tests enqueues in transactions.
-        OpCommand::Enqueue(_) => quorate::Op::txn().into(),
+        // Random calls never change a job, so this arm returns an empty transaction.
+        // `holder/queue.rs` tests jobs in transactions.
+        OpCommand::Job(_) => quorate::Op::txn().into(),
     }
 }
 

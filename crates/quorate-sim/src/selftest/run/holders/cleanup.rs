@@ -1,17 +1,12 @@
-//! Checks of locks, semaphores and queues without faults.
+//! Checks of locks and semaphores without faults.
 //!
 //! A released lock or permit must leave no key in the store, even while its session still exists.
 
-use bytes::Bytes;
-
-use crate::check::queue::ReceivedItem;
 use crate::cluster::Cluster;
 use crate::failure::Failure;
 use crate::selftest::holder_checks::HolderChecks;
 use crate::selftest::run::{RunSettings, retry_until_none};
-use crate::selftest::workload::{is_priority_queue, queue_names};
 
-use quorate::queue::QueueItem;
 use quorate::{Session, Store};
 
 /// A store handle and a session, both in the same process.
@@ -53,41 +48,6 @@ pub(super) fn check_cleanup(
         cluster.fail(format!("REC-10, REC-12: {key} exists without a holder or a waiter"));
     }
     cluster.failure().map_or(Ok(()), Err)
-}
-
-/// Takes the remaining items from all queues, so that the checkers can account for each item.
-pub(super) fn drain_queues(
-    cluster: &Cluster,
-    checks: &HolderChecks,
-    store: &Store,
-) -> Result<(), Failure> {
-    for queue in queue_names() {
-        loop {
-            let item = match try_dequeue(cluster, store, &queue)? {
-                Ok(None) => break,
-                Ok(Some(item)) => item,
-                Err(error) => {
-                    cluster.fail(format!("REC-40: dequeue failed without a fault: {error}"));
-                    break;
-                }
-            };
-            let QueueItem { revision, priority, value, .. } = item;
-            let item = ReceivedItem { queue: queue.clone(), revision, priority, value };
-            checks.check(|it, model| it.queues.check_taken(model, &item));
-        }
-    }
-    cluster.failure().map_or(Ok(()), Err)
-}
-
-fn try_dequeue(
-    cluster: &Cluster,
-    store: &Store,
-    queue: &Bytes,
-) -> Result<quorate::Result<Option<QueueItem>>, Failure> {
-    if is_priority_queue(queue) {
-        return cluster.block_on(store.priority_queue(queue.clone()).try_dequeue());
-    }
-    cluster.block_on(store.queue(queue.clone()).try_dequeue())
 }
 
 /// Checks that the first caller holds `name` and that the second caller timed out.

@@ -1,4 +1,4 @@
-//! Checks of queues, barriers and elections with several participants, without faults.
+//! Checks of barriers and elections with several participants, without faults.
 //!
 //! No call may return too early, and every call must eventually return.
 
@@ -18,18 +18,18 @@ use quorate::barrier::BarrierGuard;
 use quorate::election::{Election, Leadership};
 
 /// The results of concurrent calls, in the order in which the calls returned.
-struct ConcurrentCalls<T> {
+pub(super) struct ConcurrentCalls<T> {
     cluster: Cluster,
     all: Arc<Mutex<Vec<T>>>,
 }
 
 impl<T: Send + 'static> ConcurrentCalls<T> {
-    fn new(cluster: &Cluster) -> Self {
+    pub(super) fn new(cluster: &Cluster) -> Self {
         Self { cluster: cluster.clone(), all: Arc::default() }
     }
 
     /// Makes a call in the background. The call must not fail.
-    fn start(&self, call: impl Future<Output = quorate::Result<T>> + Send + 'static) {
+    pub(super) fn start(&self, call: impl Future<Output = quorate::Result<T>> + Send + 'static) {
         let (cluster, all) = (self.cluster.clone(), Arc::clone(&self.all));
         self.cluster.spawn(async move {
             match call.await {
@@ -40,7 +40,7 @@ impl<T: Send + 'static> ConcurrentCalls<T> {
     }
 
     /// Waits until `count` calls have returned, and checks that no more of them return.
-    fn expect_returned(
+    pub(super) fn expect_returned(
         &self,
         settings: &RunSettings,
         count: usize,
@@ -79,29 +79,6 @@ pub(super) fn check_barrier(
     passed.expect_returned(settings, 0, "REC-37: waiting for a held barrier")?;
     drop(cluster.block_on(store.barrier(NAME).release())?);
     passed.expect_returned(settings, participants.len(), "REC-37: waiting for a released barrier")
-}
-
-/// Checks that each enqueued item goes to exactly one waiting consumer (`REC-40`).
-pub(super) fn check_queue(
-    cluster: &Cluster,
-    settings: &RunSettings,
-    participants: &[Participant],
-) -> Result<(), Failure> {
-    const NAME: &str = "k/jobs/probe";
-    let dequeued = ConcurrentCalls::new(cluster);
-    for Participant { store, .. } in participants {
-        dequeued.start(store.queue(NAME).dequeue());
-    }
-    dequeued.expect_returned(settings, 0, "REC-40: taking items from an empty queue")?;
-    for (number, Participant { store, .. }) in participants.iter().enumerate() {
-        drop(cluster.block_on(store.queue(NAME).enqueue(number.to_string()))?);
-        dequeued.expect_returned(
-            settings,
-            number + 1,
-            "REC-40: taking items that were added one by one",
-        )?;
-    }
-    Ok(())
 }
 
 /// Checks that a double barrier opens only when all participants have entered (`REC-38`).

@@ -141,15 +141,4 @@ impl Holder {
             }
         }
     }
-
-    /// Releases `name` if it is a barrier, so that waiting clients pass.
-    ///
-    /// Returns false if `name` is a queue.
-    pub(super) async fn release_if_barrier(&mut self, member: &Endpoint, name: &Bytes) -> bool {
-        let is_barrier = name.starts_with(BARRIER_PREFIX);
-        if is_barrier {
-            self.release_barrier(member, name).await;
-        }
-        is_barrier
-    }
 }

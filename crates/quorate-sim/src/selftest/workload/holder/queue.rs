@@ -1,4 +1,4 @@
-//! Random use of queues: one client enqueues items, and the others take them.
+//! Random use of job queues: by a producer, consumers with sessions, workers and an operator.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,68 +7,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::request::MAX_WAIT;
 use super::{Endpoint, HeldSession, Holder, SharedByHolders};
-use crate::check::queue::{CallOutcome, ReceivedItem, done_key};
+use crate::check::jobs::{EnqueueOutcome, UNDECODABLE};
 use crate::coverage::RarePath;
-use crate::selftest::holder_checks::{Guard, ProcessId};
+use crate::selftest::workload::jobs::{
+    ClaimSettings, HeldJob, JobHandler, QUEUES, SimQueue, draw_enqueue, enqueue_outcome, into_job,
+    with_settings,
+};
 use crate::selftest::workload::waker::with_timeout;
-use quorate::queue::{ClaimedItem, PriorityQueue, Queue, QueueItem};
-use quorate::{Error, Op, Result, Session};
+use quorate::queue::{Job, JobState};
+use quorate::{Error, KeyRange, Op, Result};
 
-/// The number of queues of each kind.
-const QUEUES_PER_KIND: u64 = 2;
-
-/// The number of priorities. It is small, so that items often have the same priority.
-const PRIORITIES: u64 = 4;
-
-/// A queue handle, which several clients of a process can share.
-#[derive(Clone)]
-pub(super) struct SharedQueueHandle {
-    process: ProcessId,
-    queue: Bytes,
-    inner: EitherQueue,
-}
-
-#[derive(Clone)]
-enum EitherQueue {
-    Fifo(Queue),
-    Priority(PriorityQueue),
-}
-
-type BoxedCall<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
-
-impl EitherQueue {
-    fn dequeue(&self, waits: bool, timeout: Duration) -> BoxedCall<Option<QueueItem>> {
-        match (self, waits) {
-            (Self::Fifo(queue), true) => box_with_some(queue.dequeue()),
-            (Self::Priority(queue), true) => box_with_some(queue.dequeue()),
-            (Self::Fifo(queue), false) => Box::pin(queue.try_dequeue().timeout(timeout)),
-            (Self::Priority(queue), false) => Box::pin(queue.try_dequeue().timeout(timeout)),
-        }
-    }
-
-    fn claim(
-        &self,
-        session: &Session,
-        waits: bool,
-        timeout: Duration,
-    ) -> BoxedCall<Option<ClaimedItem>> {
-        match (self, waits) {
-            (Self::Fifo(queue), true) => box_with_some(queue.claim(session)),
-            (Self::Priority(queue), true) => box_with_some(queue.claim(session)),
-            (Self::Fifo(queue), false) => Box::pin(queue.try_claim(session).timeout(timeout)),
-            (Self::Priority(queue), false) => Box::pin(queue.try_claim(session).timeout(timeout)),
-        }
-    }
-}
-
-fn box_with_some<T>(
-    call: impl Future<Output = Result<T>> + Send + 'static,
-) -> BoxedCall<Option<T>> {
-    Box::pin(async move { call.await.map(Some) })
-}
+type ClaimCall = Pin<Box<dyn Future<Output = Result<Option<Job>>> + Send>>;
 
 /// Marks a client as waiting at a queue or barrier. Dropping the value removes the mark.
 pub(super) struct WaitingClient(Arc<SharedByHolders>, Bytes);
@@ -89,18 +42,18 @@ impl Drop for WaitingClient {
 }
 
 impl Holder {
-    // ---- enqueueing
+    // ---- producers
 
-    /// Enqueues an item from time to time.
+    /// Enqueues jobs from time to time.
     ///
     /// After the other clients have stopped starting new operations, this client unblocks the
-    /// clients that still wait: it enqueues items for them and releases their barriers.
+    /// clients that still wait: it enqueues jobs for them and releases their barriers.
     pub(super) async fn produce(mut self) {
         let clock = self.cluster.clock();
         while clock.now() < self.workload.until + MAX_WAIT && !self.cluster.has_failed() {
-            let queue = if clock.now() < self.workload.until {
-                self.pause(Duration::from_secs(1)).await;
-                Some(self.draw_queue())
+            let name = if clock.now() < self.workload.until {
+                self.pause(Duration::from_millis(400)).await;
+                Some(self.draw_queue().directory())
             } else if self.shared.active_clients.load(Ordering::Relaxed) == 0 {
                 return;
             } else {
@@ -108,217 +61,211 @@ impl Holder {
                 let waiting = self.shared.waiting.lock().clone();
                 self.rng.pick(&waiting).cloned()
             };
-            let (Some(queue), Some(member)) = (queue, self.draw_endpoint()) else { continue };
-            if self.release_if_barrier(&member, &queue).await {
-                continue;
+            let (Some(name), Some(member)) = (name, self.draw_endpoint()) else { continue };
+            match QUEUES.into_iter().find(|queue| queue.directory() == name) {
+                Some(queue) if self.rng.chance(700_000) => self.enqueue(&member, queue).await,
+                Some(queue) => self.enqueue_in_txn(&member, queue).await,
+                None => self.release_barrier(&member, &name).await,
             }
-            self.enqueue(&member, &queue, None).await;
         }
     }
 
-    async fn enqueue(&mut self, member: &Endpoint, queue: &Bytes, session: Option<&Session>) {
-        let value = Bytes::from(self.value());
-        let timeout = self.workload.timeout;
-        self.checks.record(|it| it.queues.begin_enqueue(queue, value.clone(), session.is_some()));
-        let call = match open_queue(member, queue) {
-            EitherQueue::Fifo(queue) => queue.enqueue(value.clone()),
-            EitherQueue::Priority(queue) => {
-                let priority = u16::try_from(self.rng.below(PRIORITIES)).unwrap_or_default();
-                queue.enqueue(priority, value.clone())
+    async fn enqueue(&mut self, member: &Endpoint, queue: SimQueue) {
+        let value = self.job_value();
+        let (call, _) = draw_enqueue(&self.checks, &mut self.rng, &member.store, queue, &value);
+        let result = call.timeout(self.workload.timeout).await;
+        let outcome = enqueue_outcome(&result, |response| {
+            if response.is_duplicate {
+                self.cluster.record_rare_path(RarePath::JobDuplicate);
+                return EnqueueOutcome::NotAdded;
             }
-        };
-        let call = match session {
-            Some(session) => call.session(session),
-            None => call,
-        };
-        let done = if value.last().is_some_and(|byte| byte % 2 == 0) {
-            member.store.txn().then(call).timeout(timeout).await.map(|done| done.header.revision)
-        } else {
-            call.timeout(timeout).await.map(|done| done.revision)
-        };
-        let outcome = outcome_of(done);
-        self.checks.record(|it| it.queues.end_enqueue(&value, outcome));
-    }
-
-    // ---- taking items
-
-    fn draw_queue(&mut self) -> Bytes {
-        self.rng.pick(&queue_names()).cloned().unwrap_or_default()
-    }
-
-    /// Returns a queue handle of this process, usually shared with other clients.
-    fn draw_queue_handle(&mut self, member: &Endpoint) -> SharedQueueHandle {
-        let queue = self.draw_queue();
-        let mut handles = self.shared.handles.lock();
-        handles.retain(|handle| self.cluster.is_running(handle.process));
-        let same = |it: &&SharedQueueHandle| it.process == member.process && it.queue == queue;
-        if let Some(handle) = handles.iter().find(same).filter(|_| self.rng.chance(700_000)) {
-            return handle.clone();
+            EnqueueOutcome::Added(response.header.revision, Some(response.id.clone()))
+        });
+        if result.is_err_and(|error| error.to_string().contains("max_len")) {
+            self.cluster.record_rare_path(RarePath::QueueFull);
         }
-        let inner = open_queue(member, &queue);
-        let handle = SharedQueueHandle { process: member.process, queue, inner };
-        handles.push(handle.clone());
-        handle
+        self.checks.record(|it| it.jobs.end_enqueue(&value, outcome));
     }
 
-    /// Dequeues or claims an item, or enqueues an item that is deleted when the session ends.
+    /// Enqueues up to four jobs and puts a key, which can take several entries.
+    async fn enqueue_in_txn(&mut self, member: &Endpoint, first: SimQueue) {
+        let (mut ops, mut jobs) = (vec![Op::put("j/batch", self.value())], Vec::new());
+        for number in 0..=self.rng.below(4) {
+            let (queue, value) =
+                (if number < 2 { first } else { self.draw_queue() }, self.job_value());
+            let (call, has_id) =
+                draw_enqueue(&self.checks, &mut self.rng, &member.store, queue, &value);
+            ops.insert(self.rng.position(ops.len() + 1), Op::from(call));
+            jobs.push((value, has_id));
+        }
+        let result = member.store.txn().then(ops).timeout(self.workload.timeout).await;
+        for (value, has_id) in jobs {
+            // A job with an id may be a duplicate.
+            let outcome = enqueue_outcome(&result, |response| {
+                let added = EnqueueOutcome::Added(response.header.revision, None);
+                if has_id { EnqueueOutcome::Unknown } else { added }
+            });
+            self.checks.record(|it| it.jobs.end_enqueue(&value, outcome));
+        }
+    }
+
+    fn job_value(&mut self) -> Bytes {
+        let prefix = if self.rng.chance(80_000) { UNDECODABLE } else { "" };
+        format!("{prefix}{}", self.value()).into()
+    }
+
+    fn draw_queue(&mut self) -> SimQueue {
+        QUEUES[self.rng.position(QUEUES.len())]
+    }
+
+    // ---- consumers
+
+    fn draw_handler(&mut self, member: &Endpoint) -> JobHandler {
+        JobHandler {
+            cluster: self.cluster.clone(),
+            checks: self.checks.clone(),
+            rng: Arc::new(Mutex::new(self.rng.fork())),
+            process: member.process,
+            queue: self.draw_queue(),
+            settings: ClaimSettings::draw(&mut self.rng),
+            timeout: self.workload.timeout,
+        }
+    }
+
+    /// Claims a job with the session, and handles it.
     pub(super) async fn consume(&mut self, held: &mut HeldSession) {
         held.has_waited = true;
-        let member = held.member.clone();
-        let handle = self.draw_queue_handle(&member);
-        match self.rng.below(10) {
-            0 => self.enqueue(&member, &handle.queue, Some(&held.session)).await,
-            1..5 => self.dequeue(handle).await,
-            _ => self.claim(held, handle).await,
-        }
-    }
-
-    async fn dequeue(&mut self, handle: SharedQueueHandle) {
-        let SharedQueueHandle { queue, inner, .. } = handle;
-        let waits = self.rng.chance(700_000);
-        let call = inner.dequeue(waits, self.workload.timeout);
-        if waits && self.rng.chance(250_000) {
-            // Drop the call while its write is pending. The member must then put the item back or
-            // pass it to a later dequeue.
-            let call = with_timeout(&self.cluster.clock(), Duration::from_micros(200), call).await;
-            return self.check_dequeued(&queue, call);
-        }
-        let result = self.wait_for_item(&queue, call).await;
-        self.check_dequeued(&queue, result);
-    }
-
-    /// Checks the result of a dequeue, which is `None` if the call was dropped.
-    fn check_dequeued(&self, queue: &Bytes, result: Option<Result<Option<QueueItem>>>) {
-        match result {
-            Some(Ok(Some(item))) => {
-                let item = item_of(queue, item);
-                self.checks.check(|it, model| it.queues.check_taken(model, &item));
-            }
-            Some(Ok(None)) => {}
-            Some(Err(error)) if !error.is_unknown() => {}
-            // The call may have dequeued an item. That item is lost if the member crashes before
-            // returning it, or if the member never learns the outcome of the write.
-            Some(Err(_)) | None => {
-                self.cluster.record_rare_path(RarePath::DequeueUnknown);
-                self.checks.record(|it| it.queues.record_unknown_dequeue(queue));
-            }
-        }
-    }
-
-    /// Waits for an item. The producer (`produce`) eventually enqueues an item.
-    async fn wait_for_item<T>(&mut self, queue: &Bytes, call: BoxedCall<T>) -> Option<Result<T>> {
-        let gives_up = self.rng.chance(250_000);
-        let limit = self.rng.duration(Duration::ZERO, self.workload.max_session_time);
-        let limit = if gives_up { limit } else { MAX_WAIT };
-        let waiting = WaitingClient::new(&self.shared, queue);
-        let result = with_timeout(&self.cluster.clock(), limit, call).await;
-        drop(waiting);
-        if result.is_none() && !gives_up {
-            let queue = queue.escape_ascii();
-            self.cluster.fail(format!("REC-40: a client waits for {queue} and gets no item"));
-        }
-        result
-    }
-
-    async fn claim(&mut self, held: &mut HeldSession, handle: SharedQueueHandle) {
-        let SharedQueueHandle { queue, inner, .. } = handle;
-        let waits = self.rng.chance(700_000);
-        let call = inner.claim(&held.session, waits, self.workload.timeout);
-        let claimed = match self.wait_for_item(&queue, call).await {
-            Some(Ok(Some(claimed))) => Arc::new(claimed),
-            Some(Err(error)) => return self.check_error(held, &error),
-            Some(Ok(None)) | None => return,
+        let (member, clock) = (held.member.clone(), self.cluster.clock());
+        let handler = self.draw_handler(&member);
+        let (queue, settings) = (handler.queue.open(&member.store), handler.settings);
+        let call: ClaimCall = if self.rng.chance(700_000) {
+            let claim = with_settings!(queue.claim(&held.session), settings);
+            Box::pin(async move { claim.await.map(Some) })
+        } else {
+            Box::pin(
+                with_settings!(queue.try_claim(&held.session), settings).timeout(handler.timeout),
+            )
         };
-        let (item, token) = (item_of(&queue, claimed.item().clone()), claimed.token());
-        self.note(|| format!("has claimed {item:?} with token {token}"));
-        let holder = held.holder();
-        let shared_guard: Arc<dyn Guard> = Arc::<ClaimedItem>::clone(&claimed);
-        self.checks.check_claimed(&item, holder, &shared_guard);
-        drop(shared_guard);
-        self.process_item(held, item, claimed).await;
+        let limit = match self.rng.below(4) {
+            // The call is often dropped while its write is pending.
+            0 => {
+                self.enqueue(&member, handler.queue).await;
+                self.rng.duration(Duration::ZERO, Duration::from_millis(3))
+            }
+            1 => self.rng.duration(Duration::ZERO, self.workload.max_session_time),
+            _ => MAX_WAIT,
+        };
+        // The producer (`produce`) eventually enqueues a job.
+        let waiting = WaitingClient::new(&self.shared, &handler.queue.directory());
+        let result = with_timeout(&clock, limit, call).await;
+        drop(waiting);
+        match result {
+            Some(Ok(Some(job))) => self.process_job(held, &handler, handler.receive(job)).await,
+            Some(Err(error)) => self.check_error(held, &error),
+            None if limit == MAX_WAIT => {
+                self.cluster.fail(format!("job invariant 7: a claim of {queue:?} gets no job"));
+            }
+            Some(Ok(None)) | None => {}
+        }
     }
 
-    async fn process_item(
+    async fn process_job(
         &mut self,
         held: &mut HeldSession,
-        item: ReceivedItem,
-        claimed: Arc<ClaimedItem>,
+        handler: &JobHandler,
+        job: Arc<HeldJob>,
     ) {
         let (ttl, mut was_lost) = (held.session.ttl(), false);
         for _ in 0..=self.rng.below(3) {
-            let (is_session_lost, lost) = (self.check_session(held), claimed.is_lost());
+            let (is_session_lost, lost) = (self.check_session(held), job.0.is_lost());
             if (is_session_lost || was_lost) && !lost {
-                self.cluster.fail(format!("REC-40: {claimed:?} is valid after a loss"));
+                self.cluster.fail(format!("job invariant 4: {job:?} is valid after a loss"));
             }
             was_lost = lost;
             self.checks.check_conflicts();
             match self.rng.below(4) {
                 0 => self.pause_process(held, ttl).await,
                 1 => self.pause(ttl / 2).await,
+                2 => handler.make_progress(&job.0, &mut self.rng).await,
                 _ => {}
             }
         }
         if self.rng.chance(150_000) {
+            // The job fails if it still has its claim when this client ends.
+            handler.give_up(&job.0, "leaked");
             held.has_leaked_key = true;
-            return self.leaked.push(claimed);
+            return self.leaked.push(job);
         }
-        let Ok(claimed) = Arc::try_unwrap(claimed) else {
-            return self.cluster.fail("a claim is still in use");
-        };
-        let timeout = self.workload.timeout;
-        match self.rng.below(6) {
-            0 => drop(claimed),
-            1 => drop(claimed.release().timeout(timeout).await),
-            _ => {
-                let token = claimed.token();
-                let done = Bytes::from(format!("{token} {}", self.value()));
-                let put = Op::put(within_scope(done_key(&item.queue), &item.queue), done.clone());
-                self.checks.record(|it| it.queues.begin_ack(item, token, done.clone()));
-                let acked = claimed.ack().then(put).timeout(timeout).await;
-                if acked.as_ref().is_err_and(Error::is_lost) {
-                    self.cluster.record_rare_path(RarePath::AckTooLate);
+        // After an error, dropping the job lets it fail.
+        drop(handler.finish(&into_job(job), &mut self.rng).await);
+    }
+
+    /// Runs one worker after the other. Each one is stopped in order, or dropped.
+    pub(super) async fn run_workers(mut self) {
+        let clock = self.cluster.clock();
+        while clock.now() < self.workload.until && !self.cluster.has_failed() {
+            self.pause(Duration::from_millis(200)).await;
+            let Some(member) = self.draw_endpoint() else { continue };
+            let handler = self.draw_handler(&member);
+            let (queue, settings) = (handler.queue.open(&member.store), handler.settings);
+            let lifetime = self.rng.duration(Duration::ZERO, self.workload.max_session_time);
+            let limit = if self.rng.chance(200_000) { lifetime / 2 } else { MAX_WAIT };
+            let worker = with_settings!(queue.work(move |job| handler.work(job)), settings)
+                .concurrency(1 + self.rng.position(4))
+                .ttl(self.ttl())
+                .grace(self.rng.duration(Duration::ZERO, Duration::from_millis(500)));
+            self.note(|| format!("works on {queue:?} at {} for {lifetime:?}", member.name));
+            match with_timeout(&clock, limit, worker.until(clock.sleep(lifetime))).await {
+                Some(Err(error)) if error.is_invalid() || error.is_permission_denied() => {
+                    self.cluster.fail(format!("job invariant 7: a worker ends with: {error}"));
                 }
-                self.checks.record(|it| it.queues.end_ack(&done, outcome_of(acked.map(|_| ()))));
+                None if limit == MAX_WAIT => self.cluster.fail("job invariant 6: a worker runs on"),
+                _ => {}
             }
         }
     }
-}
 
-/// Returns the names of all queues.
-pub(crate) fn queue_names() -> Vec<Bytes> {
-    let of =
-        |kind| (0..QUEUES_PER_KIND).map(move |number| Bytes::from(format!("k/{kind}/{number}")));
-    of("jobs").chain(of("urgent")).collect()
-}
+    // ---- the operator
 
-/// Returns whether the queue has priorities.
-pub(crate) fn is_priority_queue(queue: &Bytes) -> bool {
-    queue.starts_with(b"k/urgent/")
-}
-
-fn open_queue(member: &Endpoint, queue: &Bytes) -> EitherQueue {
-    if !is_priority_queue(queue) {
-        return EitherQueue::Fifo(member.store.queue(queue.clone()));
+    /// Cancels, retries and clears jobs, and tries to change their keys with plain writes.
+    pub(super) async fn manage_jobs(mut self) {
+        let (clock, timeout) = (self.cluster.clock(), self.workload.timeout);
+        while clock.now() < self.workload.until && !self.cluster.has_failed() {
+            self.pause(Duration::from_millis(600)).await;
+            let Some(member) = self.draw_endpoint() else { continue };
+            let drawn = self.draw_queue();
+            let queue = drawn.open(&member.store);
+            let states = [JobState::Delayed, JobState::Ready, JobState::Claimed, JobState::Dead];
+            let list = queue.list(states[self.rng.position(states.len())]).timeout(timeout);
+            let listed = list.await.unwrap_or_default();
+            let id = self.rng.pick(&listed).map_or("id/0".to_owned(), |job| job.id.clone());
+            match self.rng.below(20) {
+                0 => drop(queue.clear().timeout(timeout).await),
+                1..6 => drop(queue.cancel(id).timeout(timeout).await),
+                6..12 => drop(queue.retry(id).timeout(timeout).await),
+                12..15 => self.write_job_key(&member, drawn, &id).await,
+                _ => {
+                    let ranges = [Bytes::from("j/"), "j/inner/".into(), drawn.directory()];
+                    let range = KeyRange::prefix(ranges[self.rng.position(ranges.len())].clone());
+                    drop(member.store.delete(range).prev_values().timeout(timeout).await);
+                }
+            }
+        }
     }
-    let name = within_scope(queue.clone(), queue);
-    EitherQueue::Priority(member.store.scoped("k/").priority_queue(name))
-}
 
-/// Returns `key` relative to the scope of the queue's handle. Only priority queues use a scope.
-fn within_scope(key: Bytes, queue: &Bytes) -> Bytes {
-    if is_priority_queue(queue) { key.slice(2..) } else { key }
-}
-
-fn item_of(queue: &Bytes, item: QueueItem) -> ReceivedItem {
-    let QueueItem { revision, priority, value, .. } = item;
-    ReceivedItem { queue: queue.clone(), revision, priority, value }
-}
-
-/// Classifies the result of a call as applied, not applied or unknown.
-fn outcome_of<T>(done: Result<T, Error>) -> CallOutcome<T> {
-    match done {
-        Ok(done) => CallOutcome::Applied(done),
-        Err(error) if error.is_unknown() => CallOutcome::Unknown,
-        Err(_) => CallOutcome::NotApplied,
+    /// Checks that a put or a deletion of a key of a job is refused.
+    async fn write_job_key(&mut self, member: &Endpoint, queue: SimQueue, id: &str) {
+        let key = Bytes::from([&queue.directory()[..], b"value/", id.as_bytes()].concat());
+        let (store, timeout) = (&member.store, self.workload.timeout);
+        let result = match self.rng.below(3) {
+            0 => store.put(key, "forged").timeout(timeout).await.map(drop),
+            1 => store.delete(KeyRange::key(key)).timeout(timeout).await.map(drop),
+            _ => store.txn().then(Op::put(key, "forged")).timeout(timeout).await.map(drop),
+        };
+        if !result.as_ref().is_err_and(Error::is_invalid) && self.cluster.is_running(member.process)
+        {
+            self.cluster
+                .fail(format!("job invariant 1: a plain write of a job returns {result:?}"));
+        }
     }
 }

@@ -1,0 +1,225 @@
+//! What producers and consumers have requested and observed, compared with the model.
+//!
+//! Each job has a unique value. All times are true times, at which the call began.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::keys::{JobName, reserved_prefix};
+use super::model::{ClaimEnding, ClaimHistory, JobHistory, ReferenceJobs};
+use crate::check::model::Model;
+use crate::checker::CheckOutcome;
+use crate::coverage::RarePath;
+use quorate::{LeaseId, Revision};
+
+/// The keys, in the scope of a queue, to which a consumer writes its token: with the ack, and
+/// through the fenced handle.
+pub const RESULT_KEY: &str = "result";
+pub const PROGRESS_KEY: &str = "progress";
+
+/// The beginning of the values that no consumer can decode.
+pub const UNDECODABLE: &str = "garbage";
+
+/// The calls of all producers and consumers.
+#[derive(Debug, Default)]
+pub struct JobCalls {
+    /// The enqueues by their values.
+    enqueues: BTreeMap<Bytes, EnqueueCall>,
+    /// The claims that consumers have received, by their tokens.
+    deliveries: BTreeMap<Revision, ConsumerCalls>,
+}
+
+#[derive(Debug)]
+struct EnqueueCall {
+    queue: Bytes,
+    not_before: Duration,
+    outcome: EnqueueOutcome,
+}
+
+#[derive(Clone, Debug)]
+pub enum EnqueueOutcome {
+    Unknown,
+    /// The request was refused, or was a duplicate.
+    NotAdded,
+    /// The job was added at a revision, with this id if the producer knows it.
+    Added(Revision, Option<String>),
+}
+
+/// A job as a consumer has received it.
+#[derive(Debug)]
+pub struct DeliveredJob {
+    pub name: JobName,
+    pub value: Bytes,
+    pub priority: u16,
+    pub attempt: u32,
+    pub token: Revision,
+}
+
+/// What a consumer has done with a claim.
+#[derive(Debug, Default)]
+struct ConsumerCalls {
+    /// The endings that it has requested, each with the earliest time of the next delivery.
+    requested: Vec<(ClaimEnding, Duration)>,
+    /// Whether it has left the ack to its worker, which writes no result.
+    has_no_result: bool,
+    /// Whether its ack has failed without an effect.
+    is_ack_refused: bool,
+}
+
+impl JobCalls {
+    pub fn begin_enqueue(&mut self, queue: &Bytes, value: Bytes, not_before: Duration) {
+        let (queue, outcome) = (queue.clone(), EnqueueOutcome::Unknown);
+        self.enqueues.insert(value, EnqueueCall { queue, not_before, outcome });
+    }
+
+    pub fn end_enqueue(&mut self, value: &Bytes, outcome: EnqueueOutcome) {
+        self.enqueues.get_mut(value).expect("the call has begun").outcome = outcome;
+    }
+
+    /// Checks a job that a consumer has received at the time `now`.
+    ///
+    /// Returns the lease of the claim, and the revision of the job's first claim.
+    pub fn check_delivered(
+        &mut self,
+        jobs: &ReferenceJobs,
+        job: &DeliveredJob,
+        now: Duration,
+    ) -> Result<(LeaseId, Revision), String> {
+        let found = find_claim(jobs, job.token).filter(|(history, claim)| {
+            (&history.name, &history.value) == (&job.name, &job.value)
+                && (history.priority, u32::from(claim.attempts) + 1) == (job.priority, job.attempt)
+        });
+        let (Some((history, claim)), Some(enqueue)) = (found, self.enqueues.get(&job.value)) else {
+            return Err(format!("job invariant 3: {job:?} was delivered, but not claimed"));
+        };
+        if self.deliveries.insert(job.token, ConsumerCalls::default()).is_some() {
+            return Err(format!("job invariant 4: {job:?} was delivered twice"));
+        }
+        let earlier = history.claims.iter().filter(|it| it.token < job.token);
+        let waits = earlier.filter_map(|it| self.requested(it)).chain([enqueue.not_before]);
+        if let Some(due) = waits.max().filter(|due| now < *due && !history.was_retried) {
+            return Err(format!("job invariant 5: {job:?} was delivered {:?} early", due - now));
+        }
+        Ok((claim.lease, history.claims[0].token))
+    }
+
+    /// Records that a consumer may end its claim in this way.
+    pub fn begin_end(&mut self, token: Revision, ending: ClaimEnding, not_before: Duration) {
+        self.deliveries.entry(token).or_default().requested.push((ending, not_before));
+    }
+
+    /// Records that the work has returned without an ack of its own.
+    pub fn leave_ack_to_worker(&mut self, token: Revision) {
+        self.begin_end(token, ClaimEnding::Acked, Duration::ZERO);
+        self.deliveries.entry(token).or_default().has_no_result = true;
+    }
+
+    /// Records that an ack has had no effect, and never will.
+    pub fn record_refused_ack(&mut self, token: Revision) {
+        self.deliveries.entry(token).or_default().is_ack_refused = true;
+    }
+
+    /// Checks that a successful call has ended its claim.
+    pub fn check_ended(jobs: &ReferenceJobs, token: Revision, ending: ClaimEnding) -> CheckOutcome {
+        match find_claim(jobs, token) {
+            Some((_, claim)) if claim.ending() == Some(ending) => Ok(()),
+            found => Err(format!("job invariant 4: a call reports {ending:?} for {found:?}")),
+        }
+    }
+
+    /// Checks all calls at the end of the run. Returns the rare paths that the claims have taken.
+    pub fn check_end(&self, jobs: &ReferenceJobs, model: &Model) -> Result<Vec<RarePath>, String> {
+        let mut paths = Vec::new();
+        for (value, call) in &self.enqueues {
+            let found: Vec<_> = jobs.histories().filter(|(_, it)| it.value == value).collect();
+            let is_correct = match (&call.outcome, &found[..]) {
+                (EnqueueOutcome::Unknown | EnqueueOutcome::NotAdded, []) => continue,
+                (EnqueueOutcome::Unknown, [_]) => true,
+                (EnqueueOutcome::Added(revision, id), [((at, _), history)]) => {
+                    at == revision && id.as_ref().is_none_or(|id| history.name.id == id)
+                }
+                _ => false,
+            };
+            if !is_correct || found[0].1.name.queue != call.queue {
+                return Err(format!("job invariant 3: {value:?} has {call:?}, but is {found:?}"));
+            }
+            let history = found[0].1;
+            for claim in &history.claims {
+                self.check_claim(model, history, claim)?;
+                paths.extend(self.rare_path(history, claim));
+            }
+            paths.extend((history.claims.len() > 1).then_some(RarePath::ClaimedAgain));
+        }
+        Ok(paths)
+    }
+
+    /// Checks the ending of a claim, and the writes of its consumer.
+    fn check_claim(&self, model: &Model, job: &JobHistory, claim: &ClaimHistory) -> CheckOutcome {
+        let (calls, ending) = (self.deliveries.get(&claim.token), claim.ending());
+        let was_requested = self.requested(claim).is_some();
+        if ending == Some(ClaimEnding::Failed) && !was_requested && !is_undecodable(job) {
+            return Err(format!("job invariant 6: {claim:?} of {job:?} has cost an attempt"));
+        }
+        let is_acked = ending == Some(ClaimEnding::Acked);
+        if is_acked && (!was_requested || calls.is_some_and(|it| it.is_ack_refused)) {
+            return Err(format!("job invariant 3: {claim:?} of {job:?} has {calls:?}"));
+        }
+        let has_result = is_acked && calls.is_some_and(|it| !it.has_no_result);
+        let expected = Vec::from_iter(claim.end.filter(|_| has_result).map(|(_, at)| at));
+        let results = writes(model, job, RESULT_KEY, claim.token);
+        let progress = writes(model, job, PROGRESS_KEY, claim.token);
+        let is_late = |at: &Revision| claim.end.is_some_and(|(_, end)| *at >= end);
+        if results != expected || progress.iter().any(is_late) {
+            return Err(format!(
+                "job invariant 4: {claim:?} of {job:?} has written results at {results:?} and \
+                 progress at {progress:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the earliest next delivery, if the claim has ended as its consumer has requested.
+    fn requested(&self, claim: &ClaimHistory) -> Option<Duration> {
+        let mut requested = self.deliveries.get(&claim.token)?.requested.iter();
+        requested.find(|(ending, _)| Some(*ending) == claim.ending()).map(|(_, due)| *due)
+    }
+
+    fn rare_path(&self, job: &JobHistory, claim: &ClaimHistory) -> Option<RarePath> {
+        let is_delivered = self.deliveries.contains_key(&claim.token);
+        Some(match claim.ending()? {
+            ClaimEnding::Released if !is_delivered => RarePath::ClaimUndelivered,
+            ClaimEnding::Failed if is_undecodable(job) => RarePath::JobUndecodable,
+            ClaimEnding::Cancelled => RarePath::ClaimCancelled,
+            ClaimEnding::TimedOut => RarePath::ClaimTimedOut,
+            ClaimEnding::Expired => RarePath::ClaimExpired,
+            _ => return None,
+        })
+    }
+}
+
+impl ClaimHistory {
+    fn ending(&self) -> Option<ClaimEnding> {
+        self.end.map(|(ending, _)| ending)
+    }
+}
+
+fn find_claim(jobs: &ReferenceJobs, token: Revision) -> Option<(&JobHistory, &ClaimHistory)> {
+    let mut histories = jobs.histories().map(|(_, history)| history);
+    histories.find_map(|job| Some((job, job.claims.iter().find(|it| it.token == token)?)))
+}
+
+fn is_undecodable(job: &JobHistory) -> bool {
+    job.value.starts_with(UNDECODABLE.as_bytes())
+}
+
+/// Returns the revisions at which a key in the scope of a job's queue was set to `token`.
+fn writes(model: &Model, job: &JobHistory, key: &str, token: Revision) -> Vec<Revision> {
+    let prefix = reserved_prefix(&job.name.queue).expect("the directory of a queue is reserved");
+    let scope = prefix.split(|byte| *byte == 0xff).next().unwrap_or_default();
+    let (key, token) = ([scope, key.as_bytes()].concat(), token.to_string());
+    let own =
+        model.changes_of(&key).filter(|it| it.kv.as_ref().is_some_and(|kv| kv.value == token));
+    own.map(|change| change.at.0).collect()
+}

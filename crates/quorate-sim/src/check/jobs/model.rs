@@ -1,0 +1,472 @@
+//! The reference model of job queues: a map of jobs, which every command searches from the start.
+//!
+//! The rules leave three things open: the jitter of a backoff, the words of a reason that the
+//! cluster gives, and how many jobs one tick or one `Clear` handles. The model checks the limits of
+//! these choices, and then adopts them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::keys::{JobName, StoredJobs};
+use crate::checker::CheckOutcome;
+use quorate::internals::{
+    ClaimCommand, ClaimRef, JobChange, JobCommand, NewJob, Rejection, RetryPolicy,
+};
+use quorate::queue::JobState;
+use quorate::{LeaseId, Revision, Term};
+
+/// The revision at which a job was enqueued, and its position in that transaction.
+pub type EnqueuePosition = (Revision, u16);
+
+/// The jobs of all queues.
+#[derive(Debug, Default)]
+pub struct ReferenceJobs {
+    jobs: BTreeMap<JobName, ReferenceJob>,
+    /// The sum of all ticks, in milliseconds.
+    clock: u64,
+    last_tick_term: Term,
+    /// The clock when the current command began. Ticks continue during a large command.
+    now: u64,
+    /// The jobs that have changed since the last comparison.
+    changed: BTreeMap<JobName, OpenChoices>,
+    histories: BTreeMap<EnqueuePosition, JobHistory>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReferenceJob {
+    pub state: JobState,
+    pub value: Option<Bytes>,
+    pub error: Option<Bytes>,
+    pub priority: u16,
+    pub enqueued: EnqueuePosition,
+    pub attempts: u16,
+    pub id_window: u64,
+    pub since: u64,
+    /// The last millisecond of the job in its state.
+    pub until: Option<u64>,
+    pub claim: Option<ReferenceClaim>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReferenceClaim {
+    pub token: Revision,
+    pub lease: LeaseId,
+    pub tag: u32,
+    pub policy: RetryPolicy,
+}
+
+/// How a stored job may differ from the model after a failure.
+#[derive(Clone, Copy, Debug, Default)]
+struct OpenChoices {
+    /// The deadline may be this many milliseconds earlier.
+    jitter: u64,
+    /// The model has only a part of the reason.
+    is_reason_partial: bool,
+}
+
+/// All that has happened to a job.
+#[derive(Debug)]
+pub struct JobHistory {
+    pub name: JobName,
+    pub value: Bytes,
+    pub priority: u16,
+    pub claims: Vec<ClaimHistory>,
+    /// Whether a call has made the job ready before its time.
+    pub was_retried: bool,
+}
+
+#[derive(Debug)]
+pub struct ClaimHistory {
+    pub token: Revision,
+    pub lease: LeaseId,
+    /// The number of failures before this claim.
+    pub attempts: u16,
+    pub end: Option<(ClaimEnding, Revision)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClaimEnding {
+    Acked,
+    Failed,
+    Released,
+    Postponed,
+    Cancelled,
+    TimedOut,
+    Expired,
+    Revoked,
+}
+
+impl ReferenceJobs {
+    /// Returns the model of a store that begins with these jobs and this clock.
+    pub fn of_state(
+        stored: &StoredJobs,
+        names: BTreeSet<JobName>,
+        clock: u64,
+        last_tick_term: Term,
+    ) -> Result<Self, String> {
+        let mut model = Self { clock, last_tick_term, ..Self::default() };
+        for name in names {
+            model.jobs.extend(stored.get(&name)?.map(|job| (name, job)));
+        }
+        Ok(model)
+    }
+
+    // ---- time
+
+    pub fn advance(&mut self, term: Term, millis: u64) {
+        (self.clock, self.last_tick_term) = (self.clock + millis, term);
+    }
+
+    /// Begins a command. All its spans count from the current time.
+    pub fn begin_command(&mut self) {
+        self.now = self.clock;
+    }
+
+    /// Ends the states whose deadlines have passed, for the jobs in `handled`.
+    ///
+    /// These must be the earliest ones. Returns a job that is left although it is due.
+    pub fn pass_deadlines(
+        &mut self,
+        handled: &BTreeSet<JobName>,
+        at: Revision,
+    ) -> Result<Option<JobName>, String> {
+        let deadlines = self.jobs.iter().filter_map(|(name, job)| Some((job.until?, name)));
+        let due = deadlines.filter(|(until, _)| *until < self.now);
+        let due = due.map(|(until, name)| (until, name.clone()));
+        let (handled, left): (Vec<_>, Vec<_>) = due.partition(|(_, name)| handled.contains(name));
+        let first_left = left.into_iter().min();
+        for (until, name) in handled {
+            if let Some((_, skipped)) = first_left.as_ref().filter(|(first, _)| *first < until) {
+                return Err(format!("job invariant 1: {name:?} has overtaken {skipped:?}"));
+            }
+            match self.jobs[&name].state {
+                JobState::Delayed => self.wait(&name, 0),
+                JobState::Claimed => self.lose_claim(&name, ClaimEnding::TimedOut, at),
+                _ => self.remove(&name),
+            }
+        }
+        Ok(first_left.map(|(_, name)| name))
+    }
+
+    /// Ends the claims of a lease. Only an expiry counts as an attempt.
+    pub fn end_lease(&mut self, lease: LeaseId, has_expired: bool, at: Revision) {
+        for name in self.find_claims(|_, claim| claim.lease == lease) {
+            if has_expired {
+                self.lose_claim(&name, ClaimEnding::Expired, at);
+            } else {
+                self.release(&name, ClaimEnding::Revoked, 0, at);
+            }
+        }
+    }
+
+    // ---- commands
+
+    /// Returns why the commands of one write must be rejected, on the state before that write.
+    pub fn find_rejection(&self, commands: &[&JobCommand]) -> Option<Rejection> {
+        commands.iter().enumerate().find_map(|(index, command)| {
+            let queue = &command.queue;
+            match &command.change {
+                JobChange::Enqueue(NewJob { id, max_len: Some(limit), .. }) => {
+                    let adds = |it: &&&JobCommand| it.queue == queue && is_enqueue(it);
+                    let added = commands[..index].iter().filter(adds).count();
+                    let counts =
+                        |job: &ReferenceJob| !matches!(job.state, JobState::Dead | JobState::Done);
+                    let len = self.of_queue(queue).filter(|(_, job)| counts(job)).count();
+                    let (len, limit) = ((len + added) as u64, *limit);
+                    let is_duplicate = self.jobs.contains_key(&JobName::new(queue, id));
+                    (len >= limit && !is_duplicate).then_some(Rejection::QueueFull { len, limit })
+                }
+                JobChange::Ack(claim)
+                | JobChange::Fail { claim, .. }
+                | JobChange::Extend { claim, .. } => {
+                    self.held(queue, claim).is_none().then_some(Rejection::FenceLost(claim.token))
+                }
+                _ => None,
+            }
+        })
+    }
+
+    /// Executes a command that is not rejected. Returns whether it changes anything.
+    ///
+    /// `handled` contains the jobs that the state machine has changed. Only `Clear` uses it.
+    pub fn execute(
+        &mut self,
+        command: &JobCommand,
+        position: EnqueuePosition,
+        handled: &BTreeSet<JobName>,
+    ) -> bool {
+        let (queue, at) = (&command.queue, position.0);
+        let named = |id: &Bytes, is_in: fn(JobState) -> bool| {
+            let name = JobName::new(queue, id);
+            Vec::from_iter(self.jobs.get(&name).filter(|job| is_in(job.state)).map(|_| name))
+        };
+        let names = match &command.change {
+            JobChange::Enqueue(job) => return self.enqueue(queue, job, position),
+            JobChange::Ack(claim)
+            | JobChange::Fail { claim, .. }
+            | JobChange::Extend { claim, .. }
+            | JobChange::Release { claim, .. } => Vec::from_iter(self.held(queue, claim)),
+            JobChange::Unclaim { lease, tag } => self.find_claims(|name, claim| {
+                name.queue == queue && (claim.lease, claim.tag) == (*lease, *tag)
+            }),
+            JobChange::Cancel { id } => named(id, |state| state != JobState::Done),
+            JobChange::Retry { id } => {
+                named(id, |state| matches!(state, JobState::Dead | JobState::Delayed))
+            }
+            JobChange::Clear => {
+                let all: Vec<_> = self.of_queue(queue).map(|(name, _)| name.clone()).collect();
+                // It must remove at least one job.
+                let is_cleared = |name: &JobName| handled.is_empty() || handled.contains(name);
+                all.into_iter().filter(is_cleared).collect()
+            }
+        };
+        names.iter().for_each(|name| self.change(name, &command.change, at));
+        !names.is_empty()
+    }
+
+    /// Claims the first ready job. Returns it, and whether another job is ready.
+    pub fn claim(
+        &mut self,
+        command: &ClaimCommand,
+        token: Revision,
+    ) -> Option<(JobName, ReferenceJob, bool)> {
+        let ClaimCommand { ref queue, lease, tag, time_limit, policy } = *command;
+        let mut ready: Vec<_> =
+            self.of_queue(queue).filter(|(_, job)| job.state == JobState::Ready).collect();
+        ready.sort_by_key(|(_, job)| (job.priority, job.enqueued));
+        let (name, has_more) = (ready.first()?.0.clone(), ready.len() > 1);
+        let job = self.enter(&name, JobState::Claimed, time_limit);
+        job.claim = Some(ReferenceClaim { token, lease, tag, policy });
+        let job = job.clone();
+        if let Some(history) = self.histories.get_mut(&job.enqueued) {
+            history.claims.push(ClaimHistory { token, lease, attempts: job.attempts, end: None });
+        }
+        Some((name, job, has_more))
+    }
+
+    fn enqueue(&mut self, queue: &[u8], new: &NewJob, enqueued: EnqueuePosition) -> bool {
+        let (id, id_window) = match (enqueued.0.get(), enqueued.1) {
+            _ if !new.id.is_empty() => (new.id.clone(), new.id_window.into()),
+            (revision, 0) => (format!("~{revision:016x}").into(), 0),
+            (revision, position) => (format!("~{revision:016x}-{position:04x}").into(), 0),
+        };
+        let (name, priority) = (JobName::new(queue, &id), new.priority);
+        if self.jobs.contains_key(&name) {
+            return false;
+        }
+        let job = ReferenceJob {
+            state: JobState::Ready,
+            value: Some(new.value.clone()),
+            error: None,
+            priority,
+            enqueued,
+            attempts: 0,
+            id_window,
+            since: self.now,
+            until: None,
+            claim: None,
+        };
+        self.jobs.insert(name.clone(), job);
+        self.wait(&name, new.delay);
+        let (value, claims) = (new.value.clone(), Vec::new());
+        let history = JobHistory { name, value, priority, claims, was_retried: false };
+        self.histories.insert(enqueued, history);
+        true
+    }
+
+    /// Applies a change to a job that is in a suitable state.
+    fn change(&mut self, name: &JobName, change: &JobChange, at: Revision) {
+        match change {
+            JobChange::Enqueue(_) => unreachable!("`execute` handles new jobs"),
+            JobChange::Ack(_) => {
+                self.end_claim(name, ClaimEnding::Acked, at);
+                let window = self.jobs[name].id_window;
+                let job = self.enter(name, JobState::Done, window);
+                (job.value, job.error) = (None, None);
+                if window == 0 {
+                    self.remove(name);
+                }
+            }
+            JobChange::Fail { reason, is_permanent, .. } => {
+                self.fail(name, ClaimEnding::Failed, reason.clone(), *is_permanent, at);
+            }
+            JobChange::Extend { time_limit, .. } => {
+                let until = self.now + time_limit;
+                self.edit(name).until = Some(until);
+            }
+            JobChange::Release { delay: 0, .. } | JobChange::Unclaim { .. } => {
+                self.release(name, ClaimEnding::Released, 0, at);
+            }
+            JobChange::Release { delay, .. } => {
+                self.release(name, ClaimEnding::Postponed, *delay, at);
+            }
+            JobChange::Cancel { .. } | JobChange::Clear => {
+                self.end_claim(name, ClaimEnding::Cancelled, at);
+                self.remove(name);
+            }
+            JobChange::Retry { .. } => {
+                let job = self.edit(name);
+                if job.state == JobState::Dead {
+                    (job.attempts, job.error) = (0, None);
+                }
+                let enqueued = job.enqueued;
+                self.histories.entry(enqueued).and_modify(|it| it.was_retried = true);
+                self.wait(name, 0);
+            }
+        }
+    }
+
+    // ---- transitions
+
+    fn release(&mut self, name: &JobName, ending: ClaimEnding, delay: u64, at: Revision) {
+        self.end_claim(name, ending, at);
+        self.wait(name, delay);
+    }
+
+    /// Counts a failure that the cluster has detected.
+    fn lose_claim(&mut self, name: &JobName, ending: ClaimEnding, at: Revision) {
+        let reason = if ending == ClaimEnding::TimedOut { "time limit" } else { "session" };
+        self.fail(name, ending, reason.into(), false, at);
+    }
+
+    fn fail(
+        &mut self,
+        name: &JobName,
+        ending: ClaimEnding,
+        reason: Bytes,
+        is_permanent: bool,
+        at: Revision,
+    ) {
+        let policy = self.end_claim(name, ending, at).expect("the job is claimed").policy;
+        let job = self.edit(name);
+        (job.attempts, job.error) = (job.attempts + 1, Some(reason));
+        let max = u64::from(policy.max_backoff);
+        let first = u64::from(policy.first_backoff).min(max);
+        let backoff = (1..job.attempts).fold(first, |backoff, _| (2 * backoff).min(max));
+        let jitter = if is_permanent || job.attempts >= policy.max_attempts {
+            self.enter(name, JobState::Dead, 0);
+            0
+        } else {
+            self.wait(name, backoff);
+            backoff / 2
+        };
+        let is_reason_partial = ending != ClaimEnding::Failed;
+        self.changed.insert(name.clone(), OpenChoices { jitter, is_reason_partial });
+    }
+
+    fn end_claim(
+        &mut self,
+        name: &JobName,
+        ending: ClaimEnding,
+        at: Revision,
+    ) -> Option<ReferenceClaim> {
+        let job = self.edit(name);
+        let (claim, enqueued) = (job.claim.take()?, job.enqueued);
+        if let Some(last) = self.histories.get_mut(&enqueued).and_then(|it| it.claims.last_mut()) {
+            last.end = Some((ending, at));
+        }
+        Some(claim)
+    }
+
+    fn wait(&mut self, name: &JobName, delay: u64) {
+        self.enter(name, if delay == 0 { JobState::Ready } else { JobState::Delayed }, delay);
+    }
+
+    /// Moves a job to a state that lasts for `span` milliseconds, or without a limit if that is 0.
+    fn enter(&mut self, name: &JobName, state: JobState, span: u64) -> &mut ReferenceJob {
+        let now = self.now;
+        let job = self.edit(name);
+        (job.state, job.since, job.until) = (state, now, (span > 0).then_some(now + span));
+        job
+    }
+
+    fn remove(&mut self, name: &JobName) {
+        self.edit(name);
+        self.jobs.remove(name);
+    }
+
+    fn edit(&mut self, name: &JobName) -> &mut ReferenceJob {
+        self.changed.entry(name.clone()).or_default();
+        self.jobs.get_mut(name).expect("the caller has found the job")
+    }
+
+    // ---- the comparison
+
+    /// Compares the jobs that the model or the state machine has changed in one revision.
+    pub fn compare(&mut self, stored: &StoredJobs, written: BTreeSet<JobName>) -> CheckOutcome {
+        for name in written {
+            self.changed.entry(name).or_default();
+        }
+        for (name, choices) in std::mem::take(&mut self.changed) {
+            let (actual, mut expected) = (stored.get(&name)?, self.jobs.get_mut(&name));
+            if let (Some(actual), Some(expected)) = (&actual, &mut expected) {
+                choices.adopt(actual, expected);
+            }
+            if actual.as_ref() != expected.as_deref() {
+                return Err(format!(
+                    "job invariant 1: {name:?} is {actual:?}, expected {expected:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    // ---- getters
+
+    /// Returns whether the clock contains the time before the commands of this term.
+    pub fn has_ticked_in(&self, term: Term) -> bool {
+        self.last_tick_term >= term
+    }
+
+    pub fn has_changed(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.jobs.is_empty()
+    }
+
+    /// Returns the jobs of a queue in the order of their ids.
+    pub fn of_queue(&self, queue: &[u8]) -> impl Iterator<Item = (&JobName, &ReferenceJob)> {
+        self.jobs.iter().filter(move |(name, _)| name.queue == queue)
+    }
+
+    /// Returns the histories of all jobs that were ever enqueued, in that order.
+    pub fn histories(&self) -> impl Iterator<Item = (EnqueuePosition, &JobHistory)> {
+        self.histories.iter().map(|(enqueued, history)| (*enqueued, history))
+    }
+
+    fn held(&self, queue: &[u8], claim: &ClaimRef) -> Option<JobName> {
+        let name = JobName::new(queue, &claim.id);
+        let current = self.jobs.get(&name)?.claim?;
+        (current.token == claim.token && current.lease == claim.lease).then_some(name)
+    }
+
+    fn find_claims(&self, matches: impl Fn(&JobName, &ReferenceClaim) -> bool) -> Vec<JobName> {
+        let all = self.jobs.iter();
+        let found = all.filter(|(name, job)| job.claim.is_some_and(|it| matches(name, &it)));
+        found.map(|(name, _)| name.clone()).collect()
+    }
+}
+
+impl OpenChoices {
+    /// Copies the choices of the state machine to the model, if they are allowed.
+    fn adopt(self, actual: &ReferenceJob, expected: &mut ReferenceJob) {
+        if let (Some(chosen), Some(latest)) = (actual.until, expected.until)
+            && (latest - self.jitter..=latest).contains(&chosen)
+        {
+            expected.until = actual.until;
+        }
+        if let (Some(reason), Some(part)) = (&actual.error, &expected.error)
+            && self.is_reason_partial
+            && reason.windows(part.len()).any(|window| window == part)
+        {
+            expected.error.clone_from(&actual.error);
+        }
+    }
+}
+
+pub fn is_enqueue(command: &JobCommand) -> bool {
+    matches!(command.change, JobChange::Enqueue(_))
+}

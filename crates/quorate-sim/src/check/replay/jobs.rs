@@ -1,0 +1,249 @@
+//! Replays the entries that change jobs: invariants 1 and 2 of `check/jobs/mod.rs`.
+//!
+//! The model of the store executes the part of an entry that concerns other keys, and the model of
+//! the queues executes the rest. The order of the changes within their revision is no rule. So
+//! after the comparison, the model of the store adopts the revision from the state machine.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::Replay;
+use crate::check::jobs::{JobName, ReferenceJobs, is_enqueue, is_queue_key};
+use crate::check::model::Change;
+use crate::checker::CheckOutcome;
+use crate::history::{CallResponse, Operation};
+use quorate::internals::{
+    ClaimCommand, Command, CommandResponse, JobCommand, JobOutcome, OpCommand, OpCommandResponse,
+    Record, Rejection, StateMachine, TxnCommand, TxnCommandResponse,
+};
+use quorate::{LeaseId, Revision, Term};
+
+/// The number of entries between two rebuilds of the index.
+pub(super) const REBUILD_INTERVAL: u64 = 128;
+
+impl Replay {
+    /// Copies the jobs with which a cluster begins.
+    pub(super) fn initialize_jobs(&mut self, machine: &StateMachine) -> CheckOutcome {
+        let (snapshot, clock) = (machine.snapshot(), machine.leases().clock());
+        let names = snapshot.records().flatten().filter_map(|it| self.stored_jobs.apply(&it));
+        let names = names.collect();
+        self.jobs =
+            ReferenceJobs::of_state(&self.stored_jobs, names, clock.now, clock.last_tick_term)?;
+        Ok(())
+    }
+
+    /// Advances the clock of the jobs, and checks that no command has used an outdated one.
+    pub(super) fn check_job_clock(
+        &mut self,
+        term: Term,
+        command: &Command,
+        response: &CommandResponse,
+    ) -> CheckOutcome {
+        use CommandResponse::{Claimed, Job, Ticked, Txn, Unfinished};
+        match (command, response) {
+            (Command::Tick { advance }, Ticked { .. }) => self.jobs.advance(term, *advance),
+            (_, Job(_) | Claimed { .. } | Txn(_) | Unfinished)
+                if changes_jobs(command) && !self.jobs.has_ticked_in(term) =>
+            {
+                return Err(format!(
+                    "job invariant 5: {command:?} runs before the first tick of term {term}"
+                ));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Ends the expired leases, and then the states of the jobs whose deadlines have passed.
+    pub(super) fn execute_tick(&mut self, expired: &[LeaseId]) -> CheckOutcome {
+        let first = self.model.revision().next();
+        expired.iter().try_for_each(|lease| self.end_lease(*lease, true))?;
+        if self.is_unfinished() {
+            return Ok(());
+        }
+        let at = self.model.revision().next();
+        let left = self.jobs.pass_deadlines(&self.written_jobs(at), at)?;
+        self.adopt_revision(at)?;
+        match left.filter(|_| self.model.between(first..=at).len() < self.limits.max_changes) {
+            Some(name) => Err(format!("job invariant 1: a tick leaves {name:?}, which is due")),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn end_lease(&mut self, lease: LeaseId, has_expired: bool) -> CheckOutcome {
+        let at = self.model.revision().next();
+        self.model.revoke(lease, &Bytes::new());
+        self.jobs.end_lease(lease, has_expired, at);
+        if self.model.revision() == at { self.adopt_revision(at) } else { Ok(()) }
+    }
+
+    /// Executes a command that [changes jobs](changes_jobs), and checks its response.
+    pub(super) fn execute_job_command(
+        &mut self,
+        command: &Command,
+        response: &CommandResponse,
+    ) -> CheckOutcome {
+        let at = self.model.revision().next();
+        let commands = match command {
+            Command::Job(job) => vec![job],
+            Command::Txn(txn) => self.model.chosen_jobs(txn),
+            _ => Vec::new(),
+        };
+        let rejection = self.jobs.find_rejection(&commands);
+        let is_correct = match (command, response) {
+            (_, CommandResponse::Rejected(actual)) => {
+                !concerns_jobs(actual, &commands) || rejection.as_ref() == Some(actual)
+            }
+            _ if rejection.is_some() => false,
+            (Command::Claim(claim), _) => self.claim(claim, response, at),
+            (_, CommandResponse::Job(outcome)) => self.change_jobs(&commands, &[*outcome], at),
+            (Command::Txn(txn), CommandResponse::Txn(done)) => {
+                let op = Operation::Txn { txn: txn.clone(), serializable: false };
+                let expected = self.model.apply(&op);
+                matches!(expected, CallResponse::Txn { succeeded, .. } if succeeded == done.succeeded)
+                    && self.change_jobs(&commands, &job_outcomes(done), at)
+            }
+            _ => false,
+        };
+        if !is_correct {
+            return Err(format!(
+                "job invariant 1: wrong response to {command:?}: {response:?} (the model's \
+                 rejection is {rejection:?})"
+            ));
+        }
+        self.adopt_revision(at)
+    }
+
+    /// Executes a claim, and returns whether the response is correct.
+    fn claim(&mut self, command: &ClaimCommand, response: &CommandResponse, at: Revision) -> bool {
+        let CommandResponse::Claimed { revision, job: actual } = response else { return false };
+        let has_lease = self.model.has_lease(command.lease);
+        match (actual, self.jobs.claim(command, at)) {
+            (None, None) => has_lease && revision.next() == at,
+            (Some(actual), Some((name, job, has_more))) => {
+                (has_lease && *revision == at)
+                    && JobName::of_key(actual.value.key()) == Some(name)
+                    && Some(actual.value.value_bytes()) == job.value
+                    && (actual.priority, actual.attempts) == (job.priority, job.attempts)
+                    && actual.has_more == has_more
+            }
+            _ => false,
+        }
+    }
+
+    /// Executes the commands of one write, and returns whether their outcomes are correct.
+    fn change_jobs(
+        &mut self,
+        commands: &[&JobCommand],
+        actual: &[JobOutcome],
+        at: Revision,
+    ) -> bool {
+        let (written, mut position) = (self.written_jobs(at), 0);
+        let is_correct = |(command, actual): (&&JobCommand, &JobOutcome)| {
+            let (own, has_changed) =
+                (position, self.jobs.execute(command, (at, position), &written));
+            position += u16::from(is_enqueue(command));
+            (actual.position, actual.has_changed) == (own, has_changed)
+                && (actual.revision == at || (!has_changed && actual.revision.next() == at))
+        };
+        commands.len() == actual.len() && commands.iter().zip(actual).all(is_correct)
+    }
+
+    /// Compares a revision with both models and adopts it, if it has changed jobs or should have.
+    fn adopt_revision(&mut self, at: Revision) -> CheckOutcome {
+        let records = self.records_at(at);
+        let written: BTreeSet<_> =
+            records.iter().filter_map(|record| self.stored_jobs.apply(record)).collect();
+        if written.is_empty() && !self.jobs.has_changed() {
+            return Ok(());
+        }
+        self.jobs.compare(&self.stored_jobs, written)?;
+        let actual: Vec<Change> = records.iter().map(Change::from).collect();
+        let expected = self.model.replace_revision(at, actual.clone());
+        let [actual, expected] = [actual, expected].map(|changes| {
+            let others = changes.into_iter().filter(|change| !is_queue_key(&change.key));
+            others.map(|change| (change.key, change.kv)).collect::<Vec<_>>()
+        });
+        if actual != expected {
+            return Err(format!("INV-1: {actual:?} changes with the jobs, expected {expected:?}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the jobs whose keys the state machine has changed at a revision.
+    fn written_jobs(&self, at: Revision) -> BTreeSet<JobName> {
+        self.records_at(at).iter().filter_map(|record| JobName::of_key(record.key())).collect()
+    }
+
+    fn records_at(&self, at: Revision) -> Vec<Record> {
+        let mut records = Vec::new();
+        if let Some(machine) = self.machine.as_ref().filter(|it| at <= it.mvcc().revision()) {
+            // After an error, the changes are missing, which the comparison detects.
+            let add = |record: &Record| records.push(record.clone());
+            machine.reader().replay((at, 0), usize::MAX, add).ok();
+        }
+        records.retain(|record| record.position().0 == at);
+        records
+    }
+
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.machine.as_ref().is_some_and(|machine| machine.unfinished_since().is_some())
+    }
+
+    /// Checks the index of a state machine that has applied the same entries as the replay.
+    pub(super) fn check_job_index(&self, other: &StateMachine, whose: &str) -> CheckOutcome {
+        match self.machine.as_ref().map(StateMachine::jobs) {
+            Some(own) if own != other.jobs() => Err(format!(
+                "job invariant 2: the index of {whose} is {:?}, expected {own:?}",
+                other.jobs()
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn check_rebuilt_index(&self) -> CheckOutcome {
+        let Some(machine) = self.machine.as_ref().filter(|_| !self.jobs.is_empty()) else {
+            return Ok(());
+        };
+        let snapshot = machine.snapshot();
+        let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata());
+        self.check_job_index(&restored.map_err(|error| error.to_string())?, "a restored state")
+    }
+}
+
+/// Returns whether a command can change jobs, in any of its branches.
+pub(super) fn changes_jobs(command: &Command) -> bool {
+    fn has_job(txn: &TxnCommand) -> bool {
+        txn.success.iter().chain(&txn.failure).any(|op| match op {
+            OpCommand::Txn(nested) => has_job(nested),
+            other => matches!(other, OpCommand::Job(_)),
+        })
+    }
+    match command {
+        Command::Txn(txn) => has_job(txn),
+        other => matches!(other, Command::Job(_) | Command::Claim(_)),
+    }
+}
+
+/// Returns whether the state of the jobs is the cause of a rejection.
+fn concerns_jobs(rejection: &Rejection, commands: &[&JobCommand]) -> bool {
+    use quorate::internals::JobChange::{Ack, Extend, Fail};
+    let has_token = |command: &JobCommand, token| match &command.change {
+        Ack(claim) | Fail { claim, .. } | Extend { claim, .. } => claim.token == token,
+        _ => false,
+    };
+    match rejection {
+        Rejection::FenceLost(token) => commands.iter().any(|it| has_token(it, *token)),
+        other => matches!(other, Rejection::QueueFull { .. }),
+    }
+}
+
+fn job_outcomes(txn: &TxnCommandResponse) -> Vec<JobOutcome> {
+    let outcomes = txn.responses.iter().flat_map(|response| match response {
+        OpCommandResponse::Job(outcome) => vec![*outcome],
+        OpCommandResponse::Txn(nested) => job_outcomes(nested),
+        _ => Vec::new(),
+    });
+    outcomes.collect()
+}

@@ -1,0 +1,58 @@
+//! Passes the observations of producers and consumers to the checker of jobs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Guard, HolderChecks, LeaseHolder, ProcessId};
+use crate::check::jobs::{DeliveredJob, JobCalls};
+use crate::check::lock::{HoldMode, QueueName};
+use crate::check::replay::Replay;
+
+/// Reliable clocks drift by less than one part in this many.
+const DRIFT_DIVISOR: u32 = 1_000;
+
+impl HolderChecks {
+    /// Calls `check` with the calls and the replayed log, and fails the run on an error.
+    pub(crate) fn check_jobs<T: Default>(
+        &self,
+        check: impl FnOnce(&mut JobCalls, &Replay) -> Result<T, String>,
+    ) -> T {
+        let checked = check(&mut self.records.lock().jobs, &self.replay.lock());
+        checked.unwrap_or_else(|message| {
+            self.cluster.fail(message);
+            T::default()
+        })
+    }
+
+    /// Returns the earliest true time at which the cluster may end a span that begins now.
+    pub(crate) fn earliest_end(&self, span: Duration) -> Duration {
+        if self.leases.lock().has_unreliable_clocks() {
+            return Duration::ZERO;
+        }
+        self.cluster.clock().now() + (span - span / DRIFT_DIVISOR)
+    }
+
+    /// Checks a job that a consumer has received. No two consumers rely on the guards of one job.
+    pub(crate) fn check_delivered(
+        &self,
+        job: &DeliveredJob,
+        process: ProcessId,
+        guard: Option<&Arc<dyn Guard>>,
+    ) {
+        let now = self.cluster.clock().now();
+        let claim = self
+            .check_jobs(|calls, replay| calls.check_delivered(&replay.jobs, job, now).map(Some));
+        let (Some((lease, first_token)), Some(guard)) = (claim, guard) else { return };
+        // A worker opens its own sessions, and closes them only after it has dropped its jobs.
+        let (applied, term) = self.replay.lock().applied();
+        self.leases.lock().begin_if_unknown(lease, applied, term);
+        let name = QueueName::of(&job.name.queue, '#', first_token);
+        self.add_guard(&name, HoldMode::Exclusive, LeaseHolder { process, lease }, guard);
+    }
+
+    /// Runs the checks of jobs that need the complete log.
+    pub(super) fn check_end_of_jobs(&self) {
+        let paths = self.check_jobs(|calls, replay| calls.check_end(&replay.jobs, &replay.model));
+        paths.into_iter().for_each(|path| self.cluster.record_rare_path(path));
+    }
+}

@@ -1,0 +1,126 @@
+//! Checks of job queues without faults: every job ends, and every waiting consumer is served.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::cleanup::Participant;
+use super::participants::ConcurrentCalls;
+use crate::cluster::Cluster;
+use crate::coverage::RarePath;
+use crate::failure::Failure;
+use crate::rng::SimRng;
+use crate::selftest::holder_checks::HolderChecks;
+use crate::selftest::run::{RECOVERY_ELECTIONS, RunSettings};
+use crate::selftest::workload::jobs::{
+    ClaimSettings, JobHandler, MAX_SPAN, QUEUES, SimQueue, with_settings,
+};
+use crate::selftest::workload::{Endpoint, Endpoints};
+use quorate::Store;
+use quorate::queue::JobState;
+
+/// An undecodable job becomes a dead letter at its next failure.
+const LAST_ATTEMPT: ClaimSettings = ClaimSettings {
+    max_attempts: 1,
+    first_backoff: Duration::ZERO,
+    max_backoff: Duration::ZERO,
+    time_limit: None,
+};
+
+/// Runs a worker on each queue, until only dead letters are left.
+pub(super) fn drain_queues(
+    endpoints: &Endpoints,
+    settings: &RunSettings,
+    checks: &HolderChecks,
+) -> Result<(), Failure> {
+    let cluster = &endpoints.cluster;
+    let mut rng = SimRng::for_component(cluster.seed(), "drain");
+    let drawn = (0..100).find_map(|_| endpoints.draw(&mut rng));
+    let Endpoint { process, ref store, .. } = drawn.expect("a quorum is running");
+    let (stopped, bound) = (ConcurrentCalls::new(cluster), settings.election * RECOVERY_ELECTIONS);
+    let workers = QUEUES.map(|queue| {
+        let rng = Arc::new(Mutex::new(rng.fork()));
+        let (cluster, checks, settings) = (cluster.clone(), checks.clone(), LAST_ATTEMPT);
+        let handler = JobHandler { cluster, checks, rng, process, queue, settings, timeout: bound };
+        let worker = queue.open(store).work(move |job| handler.work_reliably(job));
+        let worker = with_settings!(worker, settings).concurrency(2);
+        let handle = worker.handle();
+        stopped.start(worker);
+        handle
+    });
+    let states = [JobState::Delayed, JobState::Ready, JobState::Claimed, JobState::Done];
+    // Each job takes a step with each transition, and its last one when its id is forgotten.
+    let steps_left = || {
+        let ids = |(at, state)| QUEUES.map(|it| (states.len() - at) * ids(checks, it, state).len());
+        states.into_iter().enumerate().flat_map(ids).sum::<usize>()
+    };
+    let mut left = steps_left();
+    while left > 0 {
+        let deadline = cluster.clock().now() + MAX_SPAN + bound;
+        while steps_left() >= left && cluster.clock().now() < deadline {
+            cluster.run_for(settings.heartbeat)?;
+        }
+        if std::mem::replace(&mut left, steps_left()) <= left {
+            let jobs = states.map(|state| (state, QUEUES.map(|it| ids(checks, it, state))));
+            cluster.fail(format!("job invariant 7: workers wait, but these jobs stay: {jobs:?}"));
+            break;
+        }
+    }
+    workers.iter().for_each(quorate::role::RoleHandle::stop);
+    stopped.expect_returned(settings, QUEUES.len(), "job invariant 6: stopping idle workers")?;
+    QUEUES.into_iter().try_for_each(|queue| check_dead_letters(cluster, checks, queue, store))
+}
+
+/// Checks that an operator sees each dead letter with its reason, and no other job.
+fn check_dead_letters(
+    cluster: &Cluster,
+    checks: &HolderChecks,
+    queue: SimQueue,
+    store: &Store,
+) -> Result<(), Failure> {
+    let (handle, expected) = (queue.open(store), ids(checks, queue, JobState::Dead));
+    let listed = cluster.block_on(handle.list(JobState::Dead).limit(1_000))?.unwrap_or_default();
+    let counts = cluster.block_on(handle.counts())?;
+    if !listed.iter().filter(|job| job.last_error.is_some()).map(|job| &job.id).eq(&expected)
+        || !counts.as_ref().is_ok_and(|it| it.is_empty() && it.dead == expected.len() as u64)
+    {
+        cluster.fail(format!(
+            "job invariant 3: {queue:?} has {counts:?} and the dead letters {listed:?}, expected \
+             {expected:?}"
+        ));
+    }
+    expected.iter().for_each(|_| cluster.record_rare_path(RarePath::JobDead));
+    cluster.failure().map_or(Ok(()), Err)
+}
+
+/// Returns the ids of the jobs that the model has in a state.
+fn ids(checks: &HolderChecks, queue: SimQueue, state: JobState) -> Vec<String> {
+    checks.check_jobs(|_, replay| {
+        let directory = queue.directory();
+        let jobs = replay.jobs.of_queue(&directory).filter(|(_, job)| job.state == state);
+        Ok(jobs.map(|(name, _)| String::from_utf8_lossy(&name.id).into_owned()).collect())
+    })
+}
+
+/// Checks that each new job goes to exactly one waiting consumer, also after a delay.
+pub(super) fn check_waiting_consumers(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    participants: &[Participant],
+) -> Result<(), Failure> {
+    const NAME: &str = "probe";
+    let finished = ConcurrentCalls::new(cluster);
+    for Participant { store, session } in participants {
+        let claim = store.queue(NAME).claim(session);
+        finished.start(async move { claim.await?.ack().await.map(drop) });
+    }
+    finished.expect_returned(settings, 0, "job invariant 3: claiming from an empty queue")?;
+    for (number, Participant { store, .. }) in participants.iter().enumerate() {
+        let delay = settings.heartbeat * u32::from(number % 2 == 1);
+        drop(cluster.block_on(store.queue(NAME).enqueue(number.to_string()).delay(delay))?);
+        let message = "job invariant 7: claiming jobs that are added one by one";
+        finished.expect_returned(settings, number + 1, message)?;
+    }
+    Ok(())
+}

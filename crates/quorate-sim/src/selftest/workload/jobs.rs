@@ -1,0 +1,319 @@
+//! The queues of the workloads, and what producers and consumers do with a job.
+
+use std::future::pending;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::check::jobs::{
+    ClaimEnding, DeliveredJob, EnqueueOutcome, JobCalls, JobName, PROGRESS_KEY, RESULT_KEY,
+    UNDECODABLE,
+};
+use crate::cluster::Cluster;
+use crate::coverage::RarePath;
+use crate::rng::SimRng;
+use crate::selftest::holder_checks::{Guard, HolderChecks, ProcessId};
+use quorate::internals::{ErrorInternals, with_decoder};
+use quorate::queue::{Enqueue, Job, Queue};
+use quorate::{Compare, Error, Op, Result, Revision, Store};
+
+/// The longest delay, backoff, time limit and id window.
+pub(crate) const MAX_SPAN: Duration = Duration::from_secs(2);
+
+/// The numbers of priorities and of chosen ids. They are small, so that jobs often share one.
+const PRIORITIES: u64 = 3;
+const IDS: u64 = 4;
+
+/// The queues of a run. One scope encloses another one.
+pub(crate) const QUEUES: [SimQueue; 3] = [
+    SimQueue { scope: "", name: "jobs" },
+    SimQueue { scope: "j/", name: "mail/a" },
+    SimQueue { scope: "j/inner/", name: "mail" },
+];
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SimQueue {
+    pub(crate) scope: &'static str,
+    pub(crate) name: &'static str,
+}
+
+impl SimQueue {
+    pub(crate) fn open(self, store: &Store) -> Queue {
+        let store = if self.scope.is_empty() { store.clone() } else { store.scoped(self.scope) };
+        with_decoder(&store.queue(self.name), |value| {
+            if value.starts_with(UNDECODABLE.as_bytes()) {
+                return Err(<Error as ErrorInternals>::invalid("the value is garbage"));
+            }
+            Ok(value.into())
+        })
+    }
+
+    pub(crate) fn directory(self) -> Bytes {
+        let name = self.name.replace('/', "%2F");
+        [self.scope.as_bytes(), b"\xffquorate/queue/", name.as_bytes(), b"/"].concat().into()
+    }
+}
+
+/// Returns an enqueue with random options, and records it. The flag is true if it has an id.
+pub(super) fn draw_enqueue(
+    checks: &HolderChecks,
+    rng: &mut SimRng,
+    store: &Store,
+    queue: SimQueue,
+    value: &Bytes,
+) -> (Enqueue, bool) {
+    let delay = if rng.chance(300_000) { draw_span(rng) } else { Duration::ZERO };
+    let not_before = checks.earliest_end(delay);
+    checks.record(|it| it.jobs.begin_enqueue(&queue.directory(), value.clone(), not_before));
+    let priority = u16::try_from(rng.below(PRIORITIES)).unwrap_or_default();
+    let mut call = queue.open(store).enqueue(value.clone()).delay(delay).priority(priority);
+    if rng.chance(200_000) {
+        call = call.max_len(rng.below(6));
+    }
+    let has_id = rng.chance(400_000);
+    if has_id {
+        let window = if rng.chance(200_000) { Duration::ZERO } else { draw_span(rng) };
+        call = call.id(format!("id/{}", rng.below(IDS))).id_window(window);
+    }
+    (call, has_id)
+}
+
+/// Draws a span from a millisecond to [`MAX_SPAN`]. Short ones are frequent.
+fn draw_span(rng: &mut SimRng) -> Duration {
+    let max = if rng.chance(500_000) { MAX_SPAN / 20 } else { MAX_SPAN };
+    rng.duration(Duration::from_millis(1), max)
+}
+
+/// The options with which a consumer claims jobs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClaimSettings {
+    pub(crate) max_attempts: u16,
+    pub(crate) first_backoff: Duration,
+    pub(crate) max_backoff: Duration,
+    pub(crate) time_limit: Option<Duration>,
+}
+
+impl ClaimSettings {
+    pub(super) fn draw(rng: &mut SimRng) -> Self {
+        let first_backoff = if rng.chance(100_000) { Duration::ZERO } else { draw_span(rng) / 4 };
+        Self {
+            max_attempts: 1 + u16::try_from(rng.below(6)).unwrap_or_default(),
+            first_backoff,
+            max_backoff: rng.duration(first_backoff, MAX_SPAN),
+            time_limit: rng.chance(400_000).then(|| draw_span(rng)),
+        }
+    }
+}
+
+/// Sets the [`ClaimSettings`] of a claim or a worker.
+macro_rules! with_settings {
+    ($call:expr, $settings:expr) => {{
+        let settings = $settings;
+        let call = $call.max_attempts(settings.max_attempts);
+        let call = call.backoff(settings.first_backoff, settings.max_backoff);
+        match settings.time_limit {
+            Some(limit) => call.time_limit(limit),
+            None => call,
+        }
+    }};
+}
+
+pub(crate) use with_settings;
+
+/// A claimed job, on which its consumer relies as on a lock.
+#[derive(Debug)]
+pub(super) struct HeldJob(pub(super) Job);
+
+impl Guard for HeldJob {
+    fn token(&self) -> Revision {
+        self.0.token()
+    }
+
+    fn is_lost(&self) -> bool {
+        self.0.is_lost()
+    }
+
+    fn valid_until(&self) -> Instant {
+        self.0.valid_until()
+    }
+}
+
+/// Handles the jobs that one consumer receives, and reports its calls to the checkers.
+#[derive(Clone)]
+pub(crate) struct JobHandler {
+    pub(crate) cluster: Cluster,
+    pub(crate) checks: HolderChecks,
+    pub(crate) rng: Arc<Mutex<SimRng>>,
+    pub(crate) process: ProcessId,
+    pub(crate) queue: SimQueue,
+    pub(crate) settings: ClaimSettings,
+    pub(crate) timeout: Duration,
+}
+
+impl JobHandler {
+    /// Is the work of a worker that finishes every job.
+    pub(crate) async fn work_reliably(self, job: Job) -> Result<(), String> {
+        let job = into_job(self.receive(job));
+        let acked =
+            self.end(&job, ClaimEnding::Acked, Duration::ZERO, ack(&job).timeout(self.timeout));
+        acked.await.map(drop).map_err(|error| self.give_up(&job, &error))
+    }
+
+    /// Is the work of a worker whose jobs also hang, panic and fail.
+    pub(super) async fn work(self, job: Job) -> Result<(), String> {
+        let (held, mut rng) = (self.receive(job), self.rng.lock().fork());
+        self.make_progress(&held.0, &mut rng).await;
+        match rng.below(16) {
+            0 => pending().await,
+            1 => {
+                held.0.stopping().await;
+                self.finish(&into_job(held), &mut rng).await
+            }
+            // This unwinds without printing a message.
+            2 => resume_unwind(Box::new(self.give_up(&held.0, "on purpose"))),
+            3 | 4 => {
+                self.checks.record(|it| it.jobs.leave_ack_to_worker(held.token()));
+                Ok(())
+            }
+            _ => self.finish(&into_job(held), &mut rng).await,
+        }
+    }
+
+    /// Checks a job that has just arrived.
+    pub(super) fn receive(&self, job: Job) -> Arc<HeldJob> {
+        let delivered = DeliveredJob {
+            name: JobName::new(&self.queue.directory(), job.id().as_bytes()),
+            value: Bytes::copy_from_slice(job.value()),
+            priority: job.priority(),
+            attempt: job.attempt(),
+            token: job.token(),
+        };
+        self.cluster.note(format!("a consumer receives {delivered:?}"));
+        let held = Arc::new(HeldJob(job));
+        // A consumer cannot know when the cluster ends a claim at its time limit.
+        let guard = self.settings.time_limit.is_none().then(|| Arc::clone(&held) as Arc<dyn Guard>);
+        self.checks.check_delivered(&delivered, self.process, guard.as_ref());
+        held
+    }
+
+    /// Pauses, extends the time limit, and writes through the fenced handle.
+    pub(super) async fn make_progress(&self, job: &Job, rng: &mut SimRng) {
+        for _ in 0..rng.below(4) {
+            match rng.below(4) {
+                0 => {
+                    let put = job.store().put(PROGRESS_KEY, job.token().to_string());
+                    drop(put.timeout(self.timeout).await);
+                }
+                1 if self.settings.time_limit.is_some() => {
+                    drop(job.extend(draw_span(rng)).timeout(self.timeout).await);
+                }
+                _ => self.cluster.clock().sleep(draw_span(rng) / 4).await,
+            }
+            self.checks.check_conflicts();
+        }
+    }
+
+    /// Ends the claim in a random way. After an error, the caller must let the job fail.
+    pub(super) async fn finish(&self, job: &Job, rng: &mut SimRng) -> Result<(), String> {
+        let (timeout, zero, backoff) = (self.timeout, Duration::ZERO, self.min_backoff(job));
+        let (ending, wait, call) = match rng.below(14) {
+            0 | 1 => return Err(self.give_up(job, "on purpose")),
+            2 | 3 => (ClaimEnding::Failed, backoff, job.fail("flaky")),
+            4 => (ClaimEnding::Failed, zero, job.reject("hopeless")),
+            5 => (ClaimEnding::Released, zero, job.release()),
+            6 => {
+                let delay = draw_span(rng);
+                (ClaimEnding::Postponed, delay, job.postpone(delay))
+            }
+            _ => return self.ack(job, rng).await.map_err(|error| self.give_up(job, &error)),
+        };
+        let ended = self.end(job, ending, wait, call.timeout(timeout)).await;
+        ended.map_err(|error| self.give_up(job, &error))
+    }
+
+    /// Acknowledges a job with its result, and sometimes with a further job.
+    async fn ack(&self, job: &Job, rng: &mut SimRng) -> Result<()> {
+        if rng.chance(100_000) {
+            let refused = ack(job).when(Compare::exists("missing")).timeout(self.timeout).await;
+            if refused.is_ok_and(|response| response.succeeded()) {
+                self.cluster.fail(format!("job invariant 1: {job:?} ignores a condition"));
+            }
+        }
+        let (mut call, next) = (ack(job), Bytes::from(format!("after {}", job.token())));
+        let has_next = rng.chance(150_000);
+        if has_next {
+            // The handle of the job has the scope of the queue already.
+            let queue = SimQueue { scope: "", ..self.queue };
+            let (directory, now) = (self.queue.directory(), Duration::ZERO);
+            self.checks.record(|it| it.jobs.begin_enqueue(&directory, next.clone(), now));
+            call = call.then(queue.open(job.store()).enqueue(next.clone()));
+        }
+        let acked = self.end(job, ClaimEnding::Acked, Duration::ZERO, call.timeout(self.timeout));
+        let acked = acked.await;
+        if has_next {
+            let outcome =
+                enqueue_outcome(&acked, |it| EnqueueOutcome::Added(it.header.revision, None));
+            self.checks.record(|it| it.jobs.end_enqueue(&next, outcome));
+        }
+        if acked.as_ref().is_err_and(Error::is_lost) {
+            self.cluster.record_rare_path(RarePath::AckTooLate);
+        }
+        if acked.as_ref().is_err_and(|error| !error.is_unknown()) {
+            self.checks.record(|it| it.jobs.record_refused_ack(job.token()));
+        }
+        acked.map(drop)
+    }
+
+    /// Makes a call that ends the claim, after which the job must wait for `wait`.
+    async fn end<T>(
+        &self,
+        job: &Job,
+        ending: ClaimEnding,
+        wait: Duration,
+        call: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let not_before = self.checks.earliest_end(wait);
+        self.checks.record(|it| it.jobs.begin_end(job.token(), ending, not_before));
+        let response = call.await?;
+        self.checks
+            .check_jobs(|_, replay| JobCalls::check_ended(&replay.jobs, job.token(), ending));
+        Ok(response)
+    }
+
+    /// Records that the job may fail from now on, and returns the reason.
+    pub(super) fn give_up(&self, job: &Job, reason: impl std::fmt::Display) -> String {
+        let not_before = self.checks.earliest_end(self.min_backoff(job));
+        self.checks.record(|it| it.jobs.begin_end(job.token(), ClaimEnding::Failed, not_before));
+        reason.to_string()
+    }
+
+    /// Returns the backoff after a failure of this attempt, with the greatest jitter.
+    fn min_backoff(&self, job: &Job) -> Duration {
+        let ClaimSettings { first_backoff, max_backoff, .. } = self.settings;
+        first_backoff.saturating_mul(1 << (job.attempt() - 1).min(16)).min(max_backoff) / 2
+    }
+}
+
+fn ack(job: &Job) -> quorate::queue::Ack {
+    job.ack().then(Op::put(RESULT_KEY, job.token().to_string()))
+}
+
+/// Ends the reliance on a claim, which must precede a call that can end the claim.
+pub(super) fn into_job(held: Arc<HeldJob>) -> Job {
+    Arc::into_inner(held).expect("the checkers keep no guard alive").0
+}
+
+/// Returns what the result of a write says about a job that it enqueues.
+pub(super) fn enqueue_outcome<T>(
+    result: &Result<T>,
+    of_response: impl FnOnce(&T) -> EnqueueOutcome,
+) -> EnqueueOutcome {
+    match result {
+        Ok(response) => of_response(response),
+        Err(error) if error.is_unknown() => EnqueueOutcome::Unknown,
+        Err(_) => EnqueueOutcome::NotAdded,
+    }
+}

@@ -1,6 +1,6 @@
 //! Pending deletions: abandoned keys that this node deletes, with retries until it succeeds.
 //!
-//! A caller that leaves a wait queue, or returns an item to a queue, deletes its key itself. If
+//! A caller that leaves a wait queue, or gives up a job, deletes its key itself. If
 //! that write is rejected or fails, the deletion is added here and proposed until it is applied.
 //! Otherwise the key could stay for years, as long as its lease is renewed, and block all other
 //! callers.
@@ -21,12 +21,12 @@
 //! ends at its deadline, at most [`MAX_WAIT`](super::writes::MAX_WAIT) after it was accepted.
 //!
 //! Identical deletions are stored once. Each deletion applies to one generation of its key, that
-//! is, to the key as it was created at one revision. A claim on a queue item may be created,
+//! is, to the key as it was created at one revision. A claim on a job may be created,
 //! abandoned and created again, and each generation then needs its own deletion.
 //!
 //! At most [`MAX_PROPOSED`] deletions are proposed at a time, and fewer if their keys are long, to
 //! leave space for the writes of callers. The number and the total size of all pending deletions
-//! are checked before a caller enters a wait queue or claims an item (`managed_lease`).
+//! are checked before a caller enters a wait queue or claims a job (`managed_lease`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

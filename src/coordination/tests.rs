@@ -157,64 +157,23 @@ fn two_dropped_calls_of_one_lease_leave_the_queue() {
     }
 }
 
-/// REC-48
+/// JOB-7
 #[test]
-fn no_dropped_consumer_loses_an_item_or_changes_its_position() {
-    // Each call, and whether it removes the item if it completes.
-    let takes: [(MakeCall, bool); 4] = [
-        (|store, _| any(store.queue("q").dequeue()), true),
-        (|store, _| any(store.queue("q").try_dequeue()), true),
-        (|store, session| any(store.queue("q").claim(session)), false),
-        (|store, session| any(store.queue("q").try_claim(session)), false),
+fn no_dropped_claim_costs_an_attempt_or_changes_the_position_of_a_job() {
+    let claims: [MakeCall; 2] = [
+        |store, session| any(store.queue("q").claim(session)),
+        |store, session| any(store.queue("q").try_claim(session)),
     ];
-    for (number, (take, removes)) in takes.iter().enumerate() {
+    for (number, claim) in claims.iter().enumerate() {
         for steps in 0..MAX_STEPS {
             let (node, store) = responding_node();
-            let (session, queue) = (open_session(&store), store.priority_queue("q"));
-            let enqueue = |priority, value| queue.enqueue(priority, value).session(&session);
-            let revisions = [(7, "b"), (3, "a")]
-                .map(|(priority, value)| enqueue(priority, value).wait().unwrap().revision);
-            let keys = all_keys(&store);
-            let is_removed = drop_after(&node, steps, take(&store, &session)) && *removes;
-            let context = format!("call {number}, {steps} steps");
-            assert_eq!(all_keys(&store), keys[usize::from(is_removed)..], "{context}");
-            let kvs = store.range(..).wait().unwrap().kvs;
-            assert!(kvs.iter().all(|kv| kv.lease() == session.lease()), "{context}");
-            let item = queue.dequeue().wait().unwrap();
-            let expected = if is_removed { (7, revisions[0]) } else { (3, revisions[1]) };
-            assert_eq!((item.priority, item.revision), expected, "{context}");
+            let (session, queue) = (open_session(&store), store.queue("q"));
+            store.txn().then([queue.enqueue("a"), queue.enqueue("b")]).wait().unwrap();
+            // A job that was received and then dropped has failed, and waits for its backoff.
+            let has_failed = drop_after(&node, steps, claim(&store, &session));
+            let job = queue.claim(&session).wait().unwrap();
+            let expected = if has_failed { ("b", 1) } else { ("a", 1) };
+            assert_eq!((job.value_str().unwrap(), job.attempt()), expected, "{number}, {steps}");
         }
     }
-}
-
-/// REC-48
-#[test]
-fn a_loop_that_polls_each_dequeue_once_receives_all_items_in_order() {
-    let (node, store) = responding_node();
-    for value in ["a", "b", "c"] {
-        store.queue("s/q").enqueue(value).wait().unwrap();
-    }
-    node.set_mode(FakeMode::Hold);
-    let mut values = Vec::new();
-    for round in 0..12 {
-        let queue = if round % 2 == 0 { store.queue("s/q") } else { store.scoped("s/").queue("q") };
-        values.extend(poll_once(&mut queue.dequeue()).map(|item| item.unwrap().value));
-        if round % 3 == 1 {
-            node.respond();
-        }
-    }
-    assert_eq!(values, ["a", "b", "c"]);
-}
-
-/// REC-48
-#[test]
-fn the_next_consumer_learns_that_an_item_may_be_lost() {
-    let (node, store) = responding_node();
-    store.queue("q").enqueue("a").wait().unwrap();
-    node.set_mode(FakeMode::Hold);
-    assert!(poll_once(&mut store.queue("q").dequeue()).is_none());
-    let mut next = store.queue("q").dequeue();
-    assert!(poll_once(&mut next).is_none());
-    drop(node.take_held());
-    assert!(poll_once(&mut next).unwrap().unwrap_err().is_unknown());
 }

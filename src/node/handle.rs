@@ -173,8 +173,7 @@ impl Node {
 
     /// Returns a server for [clients](crate::client): processes that are no members.
     ///
-    /// Create one server for a node, and clone it: it wakes one of its clients for each item of a
-    /// queue.
+    /// Create one server for a node, and clone it: its limits apply to all its clients together.
     pub fn client_server(&self) -> ClientServer {
         ClientServer::new(Arc::clone(&self.shared) as Arc<dyn Backend>)
     }
@@ -397,8 +396,7 @@ impl Node {
     ///    joined, all files are closed, and the transport is dropped.
     ///
     /// Dropping the node fails the pending requests at once, and does not transfer leadership. Its
-    /// sessions last until their leases expire, and it loses the items of dropped
-    /// [dequeues](crate::queue::Queue::dequeue) that it has not returned yet.
+    /// sessions last until their leases expire.
     ///
     /// After a timeout, the call can be repeated. On a closed node it returns at once.
     ///

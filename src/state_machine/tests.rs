@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::queue::{EnqueueCommand, TakeCommand};
+use super::queue::{ClaimCommand, JobChange, JobCommand, NewJob, RetryPolicy};
+use super::reserved::ReservedKind;
 use super::state_snapshot::MAX_SECTION_BYTES;
 use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
@@ -95,16 +96,33 @@ fn range() -> impl Strategy<Value = KeyRange> {
     ]
 }
 
-fn queue_command() -> impl Strategy<Value = Command> {
-    let queue = || Bytes::from_static(b"q/");
-    let value = key().prop_map(Some);
-    prop_oneof![Just(None), value].prop_map(move |value| match value {
-        Some(value) => {
-            let lease = LeaseId::new(0);
-            Command::Enqueue(EnqueueCommand { queue: queue(), priority: 1, value, lease })
-        }
-        None => Command::Take(TakeCommand { queue: queue(), hint: Bytes::new(), claim: None }),
+fn enqueue(id: Bytes, delay: u64) -> Command {
+    let change = JobChange::Enqueue(NewJob { id, delay, ..NewJob::default() });
+    Command::Job(JobCommand { queue: ReservedKind::Queue.directory(b"q").unwrap(), change })
+}
+
+fn claim(lease: u64) -> Command {
+    let (queue, lease) = (ReservedKind::Queue.directory(b"q").unwrap(), LeaseId::new(lease));
+    Command::Claim(ClaimCommand {
+        queue,
+        lease,
+        tag: 0,
+        time_limit: 9,
+        policy: RetryPolicy::default(),
     })
+}
+
+/// Returns a state machine whose clock is current, with the lease 1.
+fn ticked_machine() -> StateMachine {
+    let mut machine = StateMachine::new(genesis());
+    let (id, (index, term)) = (LeaseId::new(1), machine.applied());
+    machine.state.leases.tick(term, 0, 0);
+    machine.state.leases.grant(id, index, 1000, b"", b"", term).unwrap();
+    machine
+}
+
+fn queue_command() -> impl Strategy<Value = Command> {
+    prop_oneof![key().prop_map(|id| enqueue(id, 0)), Just(claim(1))]
 }
 
 fn command() -> impl Strategy<Value = Command> {
@@ -194,7 +212,7 @@ fn without_unrecorded_parts(response: CommandResponse) -> CommandResponse {
         CommandResponse::Deleted { revision, count, .. } => {
             CommandResponse::Deleted { revision, count, prev: Vec::new() }
         }
-        CommandResponse::Taken { revision, item: Some(_) } => {
+        CommandResponse::Claimed { revision, job: Some(_) } => {
             CommandResponse::Deleted { revision, count: 1, prev: Vec::new() }
         }
         other => other,
@@ -210,7 +228,7 @@ proptest! {
     #[test]
     fn each_proposal_is_applied_at_most_once(log in log()) {
         let (mut machine, mut expected_machine) =
-            (StateMachine::new(genesis()), StateMachine::new(genesis()));
+            (ticked_machine(), ticked_machine());
         let mut model = ExactlyOnceModel::default();
         let mut outcomes = std::collections::BTreeMap::new();
         for (at, proposal) in log.iter().enumerate() {
@@ -250,7 +268,7 @@ proptest! {
         log in log(),
         at: prop::sample::Index,
     ) {
-        let mut machine = StateMachine::new(genesis());
+        let mut machine = ticked_machine();
         let (before, after) = log.split_at(at.index(log.len()));
         for proposal in before {
             apply(&mut machine, proposal);
@@ -274,7 +292,7 @@ proptest! {
         gc_steps in proptest::collection::vec(0_usize..4, 1..20),
     ) {
         let (mut without_gc, mut with_gc) =
-            (StateMachine::new(genesis()), StateMachine::new(genesis()));
+            (ticked_machine(), ticked_machine());
         for (proposal, work) in log.iter().zip(gc_steps.iter().cycle()) {
             prop_assert_eq!(apply(&mut without_gc, proposal), apply(&mut with_gc, proposal));
             with_gc.collect_garbage(GcLimits {
@@ -294,7 +312,7 @@ proptest! {
         log in log(),
         bit: prop::sample::Index,
     ) {
-        let mut machine = StateMachine::new(genesis());
+        let mut machine = ticked_machine();
         log.iter().for_each(|proposal| drop(apply(&mut machine, proposal)));
         let good = to_bytes(&machine);
         let restore = |parts: &[&[u8]]| {
@@ -412,7 +430,6 @@ fn full_state() -> StateMachine {
     let remove =
         |id| Command::ChangeMembers(Box::new(MemberChange::Remove { id: NodeId::new(id) }));
     let kept = PutCommand { ignore_value: true, ..PutCommand::new("none".into(), Bytes::new()) };
-    let take = TakeCommand { queue: "q/".into(), hint: Bytes::new(), claim: None };
     let commands = [
         Command::Delete(DeleteCommand { range: KeyRange::key("key00001"), prev: true }),
         compact(4),
@@ -424,11 +441,14 @@ fn full_state() -> StateMachine {
         remove(3),
         Command::Txn(TxnCommand::default()),
         Command::Put(kept),
-        Command::Take(take),
         Command::Tick { advance: 1 << 33 },
         grant(5, 5000, ""),
         grant(6, 2000, ""),
         Command::Tick { advance: 700 },
+        enqueue("id".into(), 0),
+        enqueue(Bytes::new(), 5),
+        claim(5),
+        claim(5),
         grant(5, 9, ""),
         leased("k", 5),
         leased("k", 4),
@@ -442,7 +462,7 @@ fn full_state() -> StateMachine {
     }
     // This lease is granted before the first tick of a later term, so its TTL has not started.
     let command = grant(u64::MAX, 1, "");
-    let next = entry(&machine, &Proposal { origin: origin(2, 6, 30, 3), command });
+    let next = entry(&machine, &Proposal { origin: origin(2, 6, 40, 3), command });
     machine.apply(&Entry { term: Term::new(8), ..next }).unwrap();
     let conf = ConfState {
         voters: [1, 2].map(NodeId::new).to_vec(),

@@ -201,7 +201,6 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         &["is_client()", "local()"],
         &[
             "src/api/direct_reads.rs",
-            "src/api/queue/",
             "src/backend/",
             "src/remote/server/link.rs",
             "crates/quorate-sim/src/",

@@ -18,7 +18,7 @@ use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
 use crate::managed_lease::{
     LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, ManagedLease, ManagedLeaseId,
-    PendingDeletion, RETURN_DELAY, UnclaimedLease, deadline,
+    PendingDeletion, UnclaimedLease, deadline,
 };
 use crate::mvcc::{GcLimits, MvccReader};
 use crate::state_machine::lease::{Lease, LeaseFilter};
@@ -87,6 +87,8 @@ struct FakeNodeState {
     /// The leases to revoke and the keys to delete, as reported by the owners of managed leases.
     releases: Arc<LeaseReleases>,
     timers: Vec<(Instant, ResponseSender)>,
+    /// The consumers that wait for a job, with their queues. A ready job wakes all of them.
+    job_waiters: Vec<(Bytes, ResponseSender)>,
     /// Responses to send after the lock is released, because receivers may submit new requests.
     responses: Vec<(ResponseSender, Result<Response>)>,
     /// The sequence number of the last write, which is its log index minus 1.
@@ -123,6 +125,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         managed_leases: Vec::new(),
         releases: Arc::default(),
         timers: Vec::new(),
+        job_waiters: Vec::new(),
         responses: Vec::new(),
         last_sequence: 0,
         log: Vec::new(),
@@ -219,12 +222,15 @@ impl FakeNode {
         self.lease_releases.take_deletions()
     }
 
-    /// Does the background work of a real node: deletes abandoned keys and returns items.
+    /// Advances both the node's clock and the lease clock.
+    pub(crate) fn tick(&self, span: Duration) {
+        self.apply_write(&Command::Tick { advance: span.as_millis().try_into().unwrap() });
+        self.advance_clock(span);
+        self.send_responses();
+    }
+
+    /// Does the background work of a real node: deletes abandoned keys.
     pub(crate) fn clean_up(&self) {
-        self.advance_clock(RETURN_DELAY);
-        for item in self.lease_releases.dequeues.take_due(self.now()) {
-            self.apply_write(&item.command());
-        }
         for deletion in self.take_keys_to_delete() {
             self.apply_write(&deletion.command);
         }
@@ -307,6 +313,12 @@ impl FakeNodeState {
         let Submission { request, timeout, response, .. } = submission;
         let is_write =
             matches!(request, Request::Write(_) | Request::Compact(_) | Request::KeepAlive(_));
+        if let Request::Lookup(lookup) = &request
+            && let Lookup::AwaitJob(queue) = &**lookup
+        {
+            self.job_waiters.push((queue.clone(), response));
+            return self.wake_job_waiters();
+        }
         let result = match self.response.clone() {
             _ if matches!(request, Request::Timer) => {
                 return self.timers.push((self.now.after(timeout), response));
@@ -348,6 +360,7 @@ impl FakeNodeState {
             Lookup::Leases { filter, after } => {
                 Response::Leases((revision, machine.leases().page(&filter, after)))
             }
+            Lookup::Clock => Response::Clock(machine.leases().clock().now),
             Lookup::Hash(_) => Response::Pinned(machine.mvcc().pin_history()),
             Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(&range)),
             other => panic!("`submit` does not accept {other:?}"),
@@ -415,7 +428,19 @@ impl FakeNodeState {
         };
         let applied = self.machine.apply(&entry).unwrap();
         self.machine.publish();
+        if applied.response == CommandResponse::Postponed {
+            // As a leader does, make the clock current for the jobs.
+            self.apply(Command::Tick { advance: 0 }.encode());
+            return self.apply(entry.data.into());
+        }
+        self.wake_job_waiters();
         applied.response
+    }
+
+    fn wake_job_waiters(&mut self) {
+        let jobs = self.machine.jobs();
+        let woken = self.job_waiters.extract_if(.., |(queue, _)| jobs.ready_count(queue) > 0);
+        self.responses.extend(woken.map(|(_, waiter)| (waiter, Ok(Response::Done))));
     }
 }
 
@@ -436,6 +461,7 @@ fn describe(request: &Request) -> String {
             Lookup::Lease { lease, .. } => format!("lease info of {lease} and its keys"),
             Lookup::Leases { .. } => "list leases".to_owned(),
             Lookup::Attributes(_) => "attributes".to_owned(),
+            Lookup::AwaitJob(_) | Lookup::Clock => format!("{lookup:?}"),
             Lookup::Hash(_) => "pin".to_owned(),
             other => panic!("`submit` does not accept {other:?}"),
         },

@@ -129,7 +129,6 @@ fn a_full_store_rejects_only_data() {
         store.txn().or_else((Op::put("b", "").lease(LEASE), Op::put("c", ""))).wait().err(),
         store.transact(async |tx| tx.put("b", "")).wait().err(),
         store.queue("q").enqueue("").wait().err(),
-        store.queue("q").enqueue("").lease(LEASE).wait().err(),
         store.put("b", "").lease(LEASE).wait().err(),
     ];
     assert_no_space(&rejected);
@@ -165,6 +164,10 @@ fn a_full_store_accepts_a_write_that_frees_space() {
     // Concurrent writes can count the same deletion, so they must leave the reserve.
     node.set_quota(node.live_bytes() / 17 * 16);
     assert_no_space(&[store.put("a2", "").wait().err()]);
+    node.set_quota(1);
+    let job = store.queue("q").claim(&session).wait().unwrap();
+    assert_no_space(&[job.fail("x".repeat(129)).wait().err()]);
+    job.fail("a short reason").wait().unwrap();
     store.queue("q").claim(&session).wait().unwrap().ack().wait().unwrap();
 }
 

@@ -77,8 +77,7 @@ fn a_hold_checks_its_session() {
     let (_other, elsewhere) = fake_node(FakeMode::RespondAtOnce);
     let foreign = open_session(&elsewhere);
     assert!(block_on(barrier.hold_with(&foreign)).unwrap_err().is_invalid());
-    let item = store.queue("q").enqueue("a").session(&foreign);
-    assert!(block_on(item).unwrap_err().is_invalid());
+    assert!(block_on(store.queue("q").claim(&foreign)).unwrap_err().is_invalid());
     block_on(barrier.release()).unwrap();
     // Requests with a lost session fail: the cluster rejects the lease of `revoked`, and this
     // member detects that `session` has expired.
@@ -87,8 +86,6 @@ fn a_hold_checks_its_session() {
     node.advance_clock(Duration::from_secs(5));
     for session in [&revoked, &session] {
         let error = barrier.hold_with(session).wait().unwrap_err();
-        assert!(error.is_lost(), "{error}");
-        let error = block_on(store.queue("q").enqueue("a").session(session)).unwrap_err();
         assert!(error.is_lost(), "{error}");
         node.advance_clock(Duration::from_secs(5));
     }

@@ -63,7 +63,7 @@ use crate::state_machine::{Command, CommandResponse};
 ///
 /// let worker = jobs.work(async |job| {
 ///     println!("sending mail to {}", job.value_str()?);
-///     quorate::Result::Ok(())
+///     anyhow::Ok(())
 /// });
 /// worker.concurrency(8).time_limit(Duration::from_secs(30)).await
 /// # }

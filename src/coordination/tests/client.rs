@@ -1,14 +1,12 @@
 //! The calls that work differently on a client, which cannot read the state of its member.
 
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::api::queue::{CountedTake, SharedQueue};
+use crate::Store;
 use crate::api::tests::fake::stepping::{all_keys, open_session, poll_once, responding_node};
 use crate::api::tests::fake::{FakeNode, MEMBER};
 use crate::backend::{
@@ -21,7 +19,6 @@ use crate::mvcc::LongRead;
 use crate::sync::wake_signal::WakeSignal;
 use crate::time::Instant;
 use crate::watch_hub::WatchSource;
-use crate::{Op, Store};
 
 /// A client of a fake node. Lookups that wait get their responses only from the test.
 struct FakeClient {
@@ -220,7 +217,7 @@ fn a_key_whose_loss_cannot_be_detected_is_deleted() {
     client.state.lock().is_overloaded = true;
     assert!(store.lock("l").acquire(&session).wait().unwrap_err().is_overloaded());
     assert!(store.queue("q").try_claim(&session).wait().unwrap_err().is_overloaded());
-    assert_eq!(all_keys(&member), items);
+    assert_eq!(all_keys(&member), items, "the job is ready again, and has no error");
 }
 
 #[test]
@@ -234,74 +231,4 @@ fn contenders_on_a_client_have_no_member() {
     assert_eq!(contenders, member.lock("l").contenders().wait().unwrap());
     assert_eq!(contenders.holders[0].member_name.as_deref(), Some("a"));
     assert_eq!(contenders.waiters[0].member, None);
-}
-
-#[test]
-fn an_attempt_writes_only_if_an_item_is_available() {
-    let (client, store, member) = connect();
-    let (session, queue) = (open_session(&store), store.scoped("s/").queue("q"));
-    // More claimed items than one read returns, a key that is no item, and a claim without an item.
-    let claims = [(); 300].map(|()| {
-        queue.enqueue("claimed").wait().unwrap();
-        queue.try_claim(&session).wait().unwrap().unwrap()
-    });
-    let others = (Op::put("s/q/p0/x", ""), Op::put("s/q/~p00000-0000000000000001", ""));
-    member.txn().then(others).wait().unwrap();
-    client.node.take_log();
-    assert!(queue.try_dequeue().wait().unwrap().is_none());
-    assert!(queue.try_claim(&session).wait().unwrap().is_none());
-    assert!(!client.node.take_log().iter().any(|call| call.starts_with("write")));
-    queue.enqueue("last").wait().unwrap();
-    assert_eq!(queue.try_dequeue().wait().unwrap().unwrap().value, "last");
-    drop(claims);
-}
-
-#[test]
-fn the_consumers_of_a_handle_share_one_wait() {
-    let (client, store, _) = connect();
-    let queue = store.queue("q");
-    let [mut dropped, mut next] = [(); 2].map(|()| queue.dequeue());
-    let signal = WakeSignal::new();
-    assert!(poll_once(&mut dropped).is_none() && signal.poll(&mut next).is_none());
-    drop(dropped);
-    assert!(signal.take_count() == 1 && signal.poll(&mut next).is_none());
-    assert_eq!(client.state.lock().waiting.len(), 1);
-    queue.enqueue("a").wait().unwrap();
-    client.respond(Ok(Response::Item(Bytes::new())));
-    assert_eq!(signal.take_count(), 1);
-    assert_eq!(poll_once(&mut next).unwrap().unwrap().value, "a");
-}
-
-/// REC-48
-#[test]
-fn the_next_dequeue_adopts_the_wait_of_a_dropped_one() {
-    let (client, store, _) = connect();
-    store.queue("q").enqueue("a").wait().unwrap();
-    let poll_new_dequeue = || poll_once(&mut store.queue("q").dequeue());
-    assert!(poll_new_dequeue().is_none() && poll_new_dequeue().is_none());
-    client.respond(Ok(Response::Item(Bytes::new())));
-    assert_eq!(poll_new_dequeue().unwrap().unwrap().value, "a");
-    // Without a next dequeue, the wait is cancelled.
-    assert!(poll_new_dequeue().is_none());
-    assert_eq!(client.waiting(), 1);
-    client.node.clean_up();
-    assert_eq!(client.waiting(), 0);
-}
-
-#[test]
-fn a_member_reserves_each_item_for_one_consumer() {
-    type Reservation<'a> = Pin<Box<dyn Future<Output = Result<(Bytes, CountedTake)>> + Send + 'a>>;
-    let (client, _, member) = connect();
-    let shared = SharedQueue::new(&member, &Bytes::from("q"));
-    let mut waits = [(); 3].map(|()| Box::pin(shared.reserve()) as Reservation<'_>);
-    assert!(waits.iter_mut().all(|wait| poll_once(wait).is_none()));
-    member.queue("q").enqueue("a").wait().unwrap();
-    let (hint, first) = client.notify_and_poll(&mut waits[0]).unwrap().unwrap();
-    assert_eq!(all_keys(&member), [std::str::from_utf8(&hint).unwrap()]);
-    assert!(client.notify_and_poll(&mut waits[1]).is_none());
-    drop(first);
-    let _second = client.notify_and_poll(&mut waits[1]).unwrap().unwrap();
-    assert!(client.notify_and_poll(&mut waits[2]).is_none());
-    member.queue("q").enqueue("b").wait().unwrap();
-    assert!(client.notify_and_poll(&mut waits[2]).is_some());
 }

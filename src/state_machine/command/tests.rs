@@ -5,7 +5,8 @@ use crate::format::{Format, FormatRange};
 use crate::mvcc::RangeSet;
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::state_machine::KeyIdentity;
-use crate::state_machine::queue::ClaimTag;
+use crate::state_machine::queue::{ClaimRef, JobChange, NewJob, RetryPolicy};
+use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand};
 use crate::test_effort::proptest_cases;
 
@@ -94,21 +95,32 @@ fn txn_samples() -> Vec<Command> {
 }
 
 fn queue_samples() -> Vec<Command> {
-    let bytes = Bytes::from_static;
-    let claim = ClaimTag { lease: LeaseId::new(7), id: bytes(b"1-2") };
-    let (queue, hint) = (bytes(b"q/"), bytes(b"q/p"));
-    let take = |claim| TakeCommand { queue: queue.clone(), hint: hint.clone(), claim };
-    vec![
-        Command::Enqueue(EnqueueCommand {
-            queue: queue.clone(),
-            priority: u16::MAX,
-            value: bytes(b"value"),
-            lease: LeaseId::new(7),
-        }),
-        Command::Take(take(None)),
-        Command::Take(take(Some(claim.clone()))),
-        Command::Unclaim(UnclaimCommand { queue: queue.clone(), claim }),
-    ]
+    let (queue, id) = (ReservedKind::Queue.directory(b"q").unwrap(), Bytes::from_static(b"id"));
+    let (lease, tag, policy) = (LeaseId::new(7), u32::MAX, RetryPolicy::default());
+    let claim = || ClaimRef { id: id.clone(), token: Revision::new(9), lease };
+    let job = NewJob {
+        id: id.clone(),
+        value: "value".into(),
+        priority: u16::MAX,
+        delay: 1,
+        id_window: 2,
+        max_len: Some(3),
+    };
+    let changes = [
+        JobChange::Enqueue(NewJob::default()),
+        JobChange::Enqueue(job),
+        JobChange::Ack(claim()),
+        JobChange::Fail { claim: claim(), reason: "reason".into(), is_permanent: true },
+        JobChange::Extend { claim: claim(), time_limit: 4 },
+        JobChange::Release { claim: claim(), delay: 5 },
+        JobChange::Unclaim { lease, tag },
+        JobChange::Cancel { id: id.clone() },
+        JobChange::Retry { id: id.clone() },
+        JobChange::Clear,
+    ];
+    let changes = changes.map(|change| Command::Job(JobCommand { queue: queue.clone(), change }));
+    [&changes[..], &[Command::Claim(ClaimCommand { queue, lease, tag, time_limit: 6, policy })]]
+        .concat()
 }
 
 /// Returns commands of each kind, with default values and with other values.
@@ -283,15 +295,22 @@ fn an_invalid_ttl_is_rejected() {
 
 /// The leader inspects the encoded command, without decoding it.
 #[test]
-fn an_encoded_command_shows_whether_it_starts_a_lease_ttl() {
-    for command in samples() {
-        let begins = matches!(command, Command::Grant { .. } | Command::Renew { .. });
-        assert_eq!(command.starts_lease_ttl(), begins, "{command:?}");
-        assert_eq!(Command::encoded_starts_lease_ttl(&payload(&command)), begins, "{command:?}");
+fn an_encoded_command_shows_whether_it_reads_the_clock() {
+    let Command::Job(job) = queue_samples().remove(0) else { panic!("not a job") };
+    let nest = |op| TxnCommand { failure: vec![op], ..TxnCommand::default() };
+    let nested = Command::Txn(nest(OpCommand::Txn(nest(OpCommand::Job(job)))));
+    for command in samples().into_iter().chain([nested.clone()]) {
+        let begins = command == nested
+            || matches!(
+                command,
+                Command::Grant { .. } | Command::Renew { .. } | Command::Job(_) | Command::Claim(_)
+            );
+        assert_eq!(command.reads_clock(), begins, "{command:?}");
+        assert_eq!(Command::encoded_reads_clock(&payload(&command)), begins, "{command:?}");
         let renews = matches!(command, Command::Renew { .. });
         assert_eq!(Command::encoded_is_renewal(&payload(&command)), renews, "{command:?}");
     }
-    assert!(!Command::encoded_starts_lease_ttl(&[]));
+    assert!(!Command::encoded_reads_clock(&Bytes::new()));
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn recorded_responses_match_their_fixture() {
         RecordedResponse::Put { revision },
         RecordedResponse::Deleted { revision, count: 2 },
         RecordedResponse::Txn { revision, succeeded: true },
-        RecordedResponse::NoItem { revision },
+        RecordedResponse::NoJob { revision },
         RecordedResponse::Compacted { revision },
         RecordedResponse::Announced,
         RecordedResponse::Granted(Box::new((lease, (2, index)))),
@@ -123,6 +123,7 @@ fn recorded_responses_match_their_fixture() {
         RecordedResponse::MemberChanged(NodeId::new(23)),
         RecordedResponse::AttributeSet { existed: true },
         RecordedResponse::OriginOpened(index),
+        RecordedResponse::Job(JobOutcome { revision, position: 1, has_changed: true }),
     ];
     assert_fixture("recorded-responses", responses.iter().map(encoded));
 }

@@ -253,7 +253,7 @@ proptest! {
             let actual: BTreeMap<_, _> =
                 actual.map(|(id, lease)| (id.get(), (lease.ttl, lease.until))).collect();
             prop_assert_eq!(actual, leases);
-            prop_assert_eq!(tester.machine.leases().clock(), model.clock);
+            prop_assert_eq!(tester.machine.leases().clock().now, model.clock);
             prop_assert_eq!(tester.machine.mvcc().revision().get(), model.revision + 1);
             prop_assert_eq!(&tester.keys(), &model.keys);
             for (id, lease) in tester.machine.leases().iter() {
@@ -300,7 +300,7 @@ fn a_tick_deletes_a_limited_number_of_leases() {
         other => panic!("{other:?}"),
     };
     assert_eq!(expired(tester.apply(&Command::Tick { advance: 101 })), MAX_EXPIRED);
-    assert!(tester.machine.leases().next_expiry().unwrap() <= tester.machine.leases().clock());
+    assert!(tester.machine.leases().next_expiry().unwrap() <= tester.machine.leases().clock().now);
 
     let renewed = tester.apply(&renew([count, count + 1]));
     assert_eq!(renewed, CommandResponse::Renewed(vec![None, Some(terms(200, count + 3))]));
@@ -431,7 +431,7 @@ fn the_lease_clock_stops_at_its_maximum() {
         tester.apply(&Command::Tick { advance: u64::MAX });
     }
     tester.apply(&grant(1, MAX_TTL_MS));
-    assert_eq!(tester.machine.leases().clock(), MAX_CLOCK_MS);
+    assert_eq!(tester.machine.leases().clock().now, MAX_CLOCK_MS);
     assert_eq!(tester.machine.leases().next_expiry(), Some(MAX_CLOCK_MS + MAX_TTL_MS + 1));
     tester.restore();
 }
@@ -443,8 +443,10 @@ fn a_snapshot_with_leases_from_the_future_is_rejected() {
     let (index, term) = tester.machine.applied();
     let mut restored = |clock, ticked, grant| {
         let lease = Lease::new(100, grant, Some(clock), b"");
-        tester.machine.state.leases =
-            LeaseTable::restore(clock, ticked, [(LeaseId::new(7), lease)]);
+        tester.machine.state.leases = LeaseTable::restore(
+            LeaseClock { now: clock, last_tick_term: ticked },
+            [(LeaseId::new(7), lease)],
+        );
         let snapshot = tester.machine.snapshot();
         StateMachine::restore(snapshot.sections(), snapshot.metadata()).is_ok()
     };

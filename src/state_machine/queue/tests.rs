@@ -1,1 +1,314 @@
+//! Tests of queues that scripts cannot express. The simulator has a reference model.
 
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
+use super::record::JobOrder;
+use super::*;
+use crate::entry::{Entry, EntryKind};
+use crate::ids::{BootId, Incarnation, NodeId};
+use crate::mvcc::{KeyRange, MAX_PINNED_VALUE_BYTES, Query};
+use crate::state_machine::clock::MAX_CLOCK_MS;
+use crate::state_machine::tests::genesis;
+use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
+use crate::state_machine::{
+    Command, CommandResponse, MachineLimits, Origin, StateMachine, decode_command, set_origin,
+};
+use crate::test_effort::proptest_cases;
+
+const LEASE: LeaseId = LeaseId::new(7);
+
+fn directory(scope: &str, name: &str) -> Bytes {
+    [scope.as_bytes(), &ReservedKind::Queue.directory(name.as_bytes()).unwrap()].concat().into()
+}
+
+fn job(change: JobChange) -> JobCommand {
+    JobCommand { queue: directory("", "q"), change }
+}
+
+fn new_job(id: &str, delay: u64) -> JobChange {
+    JobChange::Enqueue(NewJob {
+        id: id.to_owned().into(),
+        delay,
+        id_window: 9,
+        ..NewJob::default()
+    })
+}
+
+fn claim_command(time_limit: u64) -> Command {
+    let policy = RetryPolicy { max_attempts: 3, first_backoff: 4, max_backoff: 6 };
+    Command::Claim(ClaimCommand {
+        queue: directory("", "q"),
+        lease: LEASE,
+        tag: 1,
+        time_limit,
+        policy,
+    })
+}
+
+fn grant() -> Command {
+    Command::Grant { lease: LEASE, ttl: 30, scope: Bytes::new() }
+}
+
+/// A state machine whose clock is current, and that applies each command as a new proposal.
+struct QueueTester(StateMachine);
+
+impl QueueTester {
+    fn new(max_changes: usize) -> Self {
+        let mut tester = Self(StateMachine::new(genesis()));
+        tester.0.set_limits(MachineLimits::with_max_changes(max_changes));
+        tester.apply(&Command::Tick { advance: 1 });
+        tester.apply(&grant());
+        tester
+    }
+
+    fn encode(&self, command: &Command) -> Bytes {
+        let (node, incarnation, boot) = (NodeId::new(1), Incarnation::new(11), BootId::new(1));
+        let (sequence, mut data) = (self.0.applied().0.get(), command.encode());
+        set_origin(&mut data, &Origin { node, incarnation, boot, sequence, watermark: sequence });
+        data.freeze()
+    }
+
+    fn apply(&mut self, command: &Command) -> CommandResponse {
+        let ((index, term), data) = (self.0.applied(), self.encode(command));
+        let entry = Entry { index: index.next(), term, kind: EntryKind::Normal, data };
+        self.0.apply(&entry).unwrap().response
+    }
+
+    fn complete(&mut self, command: &Command) -> CommandResponse {
+        let mut response = self.apply(command);
+        while self.0.unfinished_since().is_some() {
+            response = self.apply(&Command::Continue);
+        }
+        response
+    }
+
+    fn restored(&self) -> Self {
+        let snapshot = self.0.snapshot();
+        let mut machine = StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap();
+        machine.set_limits(self.0.limits);
+        Self(machine)
+    }
+
+    fn keys(&self) -> Vec<KeyValue> {
+        self.0.mvcc.view().query(&Query::new(KeyRange::all())).unwrap().kvs
+    }
+
+    fn first_claim(&self) -> ClaimRef {
+        let claim = self.keys().into_iter().find(|kv| kv.lease() == LEASE);
+        let id = claim.as_ref().map(|kv| JobKey::parse(kv.key()).unwrap().0.id.to_vec());
+        let token = claim.as_ref().map(KeyValue::create_revision).unwrap_or_default();
+        ClaimRef { id: id.unwrap_or_default().into(), token, lease: LEASE }
+    }
+
+    /// Returns the command for a pair of random numbers.
+    fn draw(&self, (kind, number): (u8, u8)) -> Command {
+        let (id, span, claim) =
+            (["", "a", "b"][usize::from(number % 3)], number.into(), self.first_claim());
+        Command::Job(job(match kind {
+            0 | 1 => new_job(id, span / 4 * 4),
+            2 | 3 => return claim_command(span),
+            4 => JobChange::Ack(claim),
+            5 => JobChange::Fail { claim, reason: "no".into(), is_permanent: number == 0 },
+            6 => JobChange::Release { claim, delay: span / 2 },
+            7 => JobChange::Extend { claim, time_limit: span },
+            8 => JobChange::Cancel { id: id.into() },
+            9 => JobChange::Retry { id: id.into() },
+            10 => JobChange::Unclaim { lease: LEASE, tag: 1 },
+            11 => return grant(),
+            12 => {
+                let changes =
+                    [new_job(id, span), JobChange::Cancel { id: "a".into() }, new_job("", 3)];
+                let success = changes.map(|change| OpCommand::Job(job(change))).into();
+                return Command::Txn(TxnCommand { success, ..TxnCommand::default() });
+            }
+            13 | 14 => return Command::Continue,
+            _ => return Command::Tick { advance: span },
+        }))
+    }
+
+    fn assert_one_state_for_each_job(&self) {
+        let (keys, mut jobs) = (self.keys(), BTreeMap::<_, Vec<_>>::new());
+        for (job, part) in keys.iter().filter_map(|kv| JobKey::parse(kv.key())) {
+            jobs.entry(job.id).or_default().push(part);
+        }
+        for parts in jobs.values() {
+            let states = parts.iter().filter(|part| matches!(part, JobPart::State(_))).count();
+            let is_done = parts == &[JobPart::State(JobState::Done)];
+            assert!(states == 1 && is_done != parts.contains(&JobPart::Value), "{parts:?}");
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(proptest_cases(128))]
+
+    /// JOB-1, JOB-13: also with a restore during a command of several steps, while the clock runs.
+    #[test]
+    fn the_index_equals_a_rebuild_and_a_restore_continues_alike(
+        steps in proptest::collection::vec((0_u8..17, 0_u8..8), 1..80),
+        max_changes in prop_oneof![1_usize..4, Just(100)],
+    ) {
+        let mut tester = QueueTester::new(max_changes);
+        for step in steps {
+            let (command, mut restored) = (tester.draw(step), tester.restored());
+            prop_assert_eq!(restored.0.jobs(), tester.0.jobs());
+            tester.apply(&command);
+            restored.apply(&command);
+            prop_assert_eq!(restored.0.hash(), tester.0.hash());
+            tester.assert_one_state_for_each_job();
+        }
+    }
+
+    /// JOB-13: a converted backup can contain any keys.
+    #[test]
+    fn malformed_records_cause_no_panic(
+        records in proptest::collection::vec((0_usize..6, any::<Vec<u8>>()), 1..8),
+        steps in proptest::collection::vec((0_u8..17, 0_u8..8), 1..40),
+    ) {
+        let (mut tester, queue) = (QueueTester::new(100), directory("", "q"));
+        for (part, value) in records {
+            let part = JobState::ALL.get(part).map_or(JobPart::Value, |it| JobPart::State(*it));
+            tester.0.corrupt(&JobKey { queue: &queue, id: b"a" }.of(part), &value);
+        }
+        let mut tester = tester.restored();
+        for step in steps {
+            tester.apply(&tester.draw(step));
+            prop_assert!(tester.restored().0.jobs() == tester.0.jobs());
+        }
+        tester.complete(&Command::Job(job(JobChange::Clear)));
+        prop_assert!(tester.keys().is_empty() && *tester.0.jobs() == JobIndex::default());
+    }
+}
+
+/// JOB-1
+#[test]
+fn the_largest_record_stays_in_memory() {
+    let (revision, policy) = (
+        Revision::new(u64::MAX >> 1),
+        RetryPolicy { max_attempts: u16::MAX, first_backoff: u32::MAX, max_backoff: u32::MAX },
+    );
+    let record = JobRecord {
+        order: JobOrder { priority: u16::MAX, revision, position: u16::MAX },
+        attempts: u16::MAX,
+        id_window: u32::MAX,
+        since: MAX_CLOCK_MS,
+        until: MAX_CLOCK_MS + MAX_TTL_MS,
+        claim: Some((u32::MAX, policy)),
+    };
+    assert!(record.encode().len() <= MAX_PINNED_VALUE_BYTES);
+}
+
+/// JOB-4: the backoff of River overflowed after some 300 attempts (riverqueue/river#698).
+#[test]
+fn the_backoff_doubles_up_to_its_maximum_and_differs_between_jobs() {
+    let backoff = |policy: RetryPolicy, revision, attempts| {
+        let order = JobOrder { revision: Revision::new(revision), ..JobOrder::default() };
+        policy.backoff(&JobRecord { order, attempts, ..JobRecord::default() })
+    };
+    let default = RetryPolicy::default();
+    for (attempts, full) in
+        [(1, 1_000), (2, 2_000), (12, 2_048_000), (13, 3_600_000), (u16::MAX, 3_600_000)]
+    {
+        let all = (0..100).map(|revision| backoff(default, revision, attempts));
+        let (least, most) = (all.clone().min().unwrap(), all.max().unwrap());
+        assert!(least >= full / 2 && most <= full && most - least > full / 3, "{least} to {most}");
+    }
+    let longest = RetryPolicy { first_backoff: u32::MAX, max_backoff: u32::MAX, ..default };
+    assert!(backoff(longest, 1, u16::MAX) > u64::from(u32::MAX / 2));
+}
+
+/// JOB-6
+#[test]
+fn a_tick_does_bounded_work_and_leases_come_first() {
+    let mut tester = QueueTester::new(10);
+    for key in ["a", "b", "c", "d"] {
+        tester.apply(&Command::Put(PutCommand {
+            lease: LEASE,
+            ..PutCommand::new(key.into(), Bytes::new())
+        }));
+    }
+    for _ in 0..10 {
+        tester.apply(&Command::Job(job(new_job("", 5))));
+    }
+    assert_eq!(tester.0.tick_demand().next_due, Some(7));
+    for (advance, expired, ready) in
+        [(100, vec![LEASE], 3), (0, Vec::new(), 8), (0, Vec::new(), 10)]
+    {
+        assert!(tester.0.tick_demand().is_running);
+        assert_eq!(tester.apply(&Command::Tick { advance }), CommandResponse::Ticked { expired });
+        assert_eq!(tester.0.jobs().ready_count(&directory("", "q")), ready);
+    }
+    assert!(!tester.0.tick_demand().is_running, "ready jobs need no ticks");
+}
+
+/// JOB-11
+#[test]
+fn a_transaction_that_exceeds_the_maximum_length_changes_nothing() {
+    let mut tester = QueueTester::new(100);
+    let limited = job(JobChange::Enqueue(NewJob { max_len: Some(2), ..NewJob::default() }));
+    let txn = |count| {
+        let success = vec![OpCommand::Job(limited.clone()); count];
+        Command::Txn(TxnCommand { success, ..TxnCommand::default() })
+    };
+    assert!(matches!(tester.apply(&txn(3)), CommandResponse::Rejected(_)));
+    assert!(tester.keys().is_empty());
+    let CommandResponse::Txn(response) = tester.apply(&txn(2)) else { panic!("rejected") };
+    let recorded =
+        crate::state_machine::txn::TxnCommandResponse { responses: Vec::new(), ..response.clone() };
+    let rebuilt = txn(2).rebuild_response(CommandResponse::Txn(recorded));
+    assert_eq!(rebuilt, Some(CommandResponse::Txn(response)), "a repeat has the generated ids");
+}
+
+/// JOB-12
+#[test]
+fn no_member_accepts_a_plain_write_of_a_job() {
+    let (tester, queue) = (QueueTester::new(1), directory("tenant/", "q"));
+    let key = JobKey { queue: &queue, id: b"a" }.of(JobPart::Value);
+    let put = PutCommand::new(key.clone(), Bytes::new());
+    let delete = DeleteCommand { range: KeyRange::key(key), prev: false };
+    let txn = |op| Command::Txn(TxnCommand { failure: vec![op], ..TxnCommand::default() });
+    for command in [
+        Command::Put(put.clone()),
+        Command::Delete(delete.clone()),
+        txn(OpCommand::Put(put)),
+        txn(OpCommand::Delete(delete)),
+        txn(OpCommand::Job(job(JobChange::Clear))),
+        Command::Job(JobCommand { queue: "data/".into(), change: JobChange::Clear }),
+        Command::Job(job(new_job("~0000000000000009", 0))),
+    ] {
+        decode_command(tester.encode(&command)).unwrap_err();
+    }
+}
+
+/// JOB-12
+#[test]
+fn a_range_deletion_skips_reserved_keys_in_all_scopes() {
+    let lock = |scope: &str| Bytes::from([scope.as_bytes(), b"\xffquorate/lock/l/1"].concat());
+    let own = KeyRange::prefix(&b"b/\xffquorate/"[..]);
+    // Each range, with the number of keys that it deletes.
+    let cases =
+        [(KeyRange::all(), 12), (KeyRange::prefix("b/"), 3), (("a/1".."c/1").into(), 6), (own, 1)];
+    for ((range, count), max_changes) in
+        cases.iter().flat_map(|it| [1, 2, 3, 100].map(|max| (it, max)))
+    {
+        let mut tester = QueueTester::new(max_changes);
+        for scope in ["", "a/", "b/", "c/"] {
+            let data =
+                [&b"0"[..], b"1", b"\xff\xff"].map(|it| [scope.as_bytes(), it].concat().into());
+            for key in data.into_iter().chain([lock(scope)]) {
+                tester.apply(&Command::Put(PutCommand::new(key, Bytes::new())));
+            }
+            tester.apply(&Command::Job(JobCommand {
+                queue: directory(scope, "q"),
+                change: new_job("", 0),
+            }));
+        }
+        let response =
+            tester.complete(&Command::Delete(DeleteCommand { range: range.clone(), prev: true }));
+        let CommandResponse::Deleted { prev, .. } = response else { panic!("{response:?}") };
+        assert_eq!(prev.len(), *count, "{range:?} in steps of {max_changes}");
+        assert_eq!(tester.keys().iter().filter(|kv| JobKey::parse(kv.key()).is_some()).count(), 8);
+    }
+}

@@ -7,9 +7,7 @@
 //!                                            one entry, proposed by NODE
 //! NODE: txn 'TXN'                            for the syntax, see script/txn_parser.rs
 //! NODE: delete KEY [END] [prev]              END "\0": all keys from KEY on
-//! NODE: enqueue QUEUE/ VALUE [priority=N] [lease=ID]
-//! NODE: take QUEUE/ [claim=ID] [lease=ID]    dequeues, or claims with this claim id and lease
-//! NODE: unclaim QUEUE/ claim=ID lease=ID
+//! NODE: enqueue QUEUE VALUE                  for all commands of queues, see script/job_parser.rs
 //! NODE: compact R
 //! NODE: announce [ADDRESS]                   announces a boot, and may move the member
 //! NODE: grant ID TTL [in=SCOPE]              ID 0: generates an id; TTL in milliseconds
@@ -32,6 +30,7 @@
 //! limit N                                    an entry makes at most N changes, by default 5000
 //! state                                      prints everything except the records and leases
 //! leases                                     prints the lease clock, and the leases by expiry
+//! jobs                                       prints the record of each job
 //! origins                                    prints the origins of the clients
 //! records                                    prints every record by position
 //! outcome NODE boot=N seq=N                  prints the recorded response to a proposal
@@ -40,6 +39,7 @@
 //! install                                    replaces the state with the snapshot
 //! ```
 
+mod job_parser;
 mod txn_parser;
 
 use std::collections::BTreeMap;
@@ -53,9 +53,9 @@ use super::{genesis, member_ids, restriction_parser};
 use crate::format::FormatRange;
 use crate::ids::{BootId, Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::tests::script::number;
-use crate::mvcc::{KeyRange, KeyValue, MvccReader};
+use crate::mvcc::{KeyRange, KeyValue, MvccReader, Query};
 use crate::state_machine::MemberChange;
-use crate::state_machine::queue::{ClaimTag, EnqueueCommand, TakeCommand, UnclaimCommand};
+use crate::state_machine::queue::{JobKey, JobOutcome, JobPart, JobRecord};
 use crate::state_machine::response_codec::tests::check_encoding;
 use crate::state_machine::txn::{DeleteCommand, OpCommandResponse, PutCommand, TxnCommandResponse};
 use crate::state_machine::*;
@@ -201,10 +201,23 @@ impl MachineScriptRunner {
         Ok(out)
     }
 
+    fn jobs(&self) -> MachineScriptResult {
+        let all =
+            self.machine.mvcc().view().query(&Query::new(KeyRange::all())).expect("it is readable");
+        let mut out = String::new();
+        for kv in &all.kvs {
+            let Some((job, JobPart::State(state))) = JobKey::parse(kv.key()) else { continue };
+            let (id, record) = (job.id.escape_ascii(), JobRecord::of(kv));
+            let until = record.deadline(state).map(|at| format!(" until {at}")).unwrap_or_default();
+            writeln!(out, "job {id}: {state:?}{until}, {} failures", record.attempts)?;
+        }
+        Ok(out)
+    }
+
     fn leases(&self) -> MachineScriptResult {
         let leases = self.machine.leases();
-        let mut out =
-            format!("clock {}, ticked in term {}\n", leases.clock(), leases.last_tick_term());
+        let LeaseClock { now, last_tick_term } = leases.clock();
+        let mut out = format!("clock {now}, ticked in term {last_tick_term}\n");
         for id in leases.ids_by_expiry() {
             let lease = leases.get(id).ok_or("the expiry order contains an unknown lease")?;
             write!(out, "lease {id}: ttl {}, ", lease.ttl)?;
@@ -293,6 +306,7 @@ impl goldenscript::Runner for MachineScriptRunner {
             "origins" => self.origins(),
             "records" => self.records(),
             "leases" => self.leases(),
+            "jobs" => self.jobs(),
             "outcome" => self.outcome(&mut args),
             "pin" => {
                 self.snapshot = Some(self.machine.snapshot());
@@ -339,19 +353,8 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> MachineScriptRe
                 prev,
             }))
         }
-        "enqueue" | "take" | "unclaim" => {
-            let queue = bytes(args.next_pos().ok_or("the command needs a queue")?);
-            let claim = args.take_key("claim").map(|id| ClaimTag { lease, id: bytes(id) });
-            Ok(match (name, claim) {
-                ("enqueue", _) => {
-                    let value = bytes(args.next_pos().ok_or("enqueue needs a value")?);
-                    let priority = number(args, "priority")?.unwrap_or(0).try_into()?;
-                    Command::Enqueue(EnqueueCommand { queue, priority, value, lease })
-                }
-                ("unclaim", Some(claim)) => Command::Unclaim(UnclaimCommand { queue, claim }),
-                (_, claim) => Command::Take(TakeCommand { queue, hint: Bytes::new(), claim }),
-            })
-        }
+        "enqueue" | "claim" | "ack" | "fail" | "reject" | "release" | "extend" | "unclaim"
+        | "cancel" | "retry" | "clear" => job_parser::parse(name, args, lease),
         "compact" => {
             let revision = args.next_pos().ok_or("compact needs a revision")?.parse()?;
             Ok(Command::Compact { revision: Revision::new(revision) })
@@ -421,10 +424,12 @@ fn format_response(response: &CommandResponse) -> String {
             format_delete(*revision, *count, prev)
         }
         CommandResponse::Txn(response) => format_txn(response),
-        CommandResponse::Taken { revision, item } => match item {
-            Some(item) => format!("taken at revision {revision}: {item:?}"),
-            None => format!("no item, revision {revision}"),
-        },
+        CommandResponse::Job(outcome) => format_job(*outcome),
+        CommandResponse::Claimed { revision, job: None } => format!("no job, revision {revision}"),
+        CommandResponse::Claimed { revision, job: Some(job) } => {
+            let id = JobKey::parse(job.value.key()).expect("it is a job").0.id.escape_ascii();
+            format!("claimed {id} with token {revision}, after {} failures", job.attempts)
+        }
         CommandResponse::Compacted { revision } => format!("compacted, revision {revision}"),
         CommandResponse::AttributeSet { existed } => format!("set attribute, existed: {existed}"),
         CommandResponse::Announced => "announced".to_owned(),
@@ -463,6 +468,10 @@ fn format_slots<const MAX: usize>(responses: &dedup::ResponseSlots<MAX>) -> Stri
     text
 }
 
+fn format_job(JobOutcome { revision, has_changed, .. }: JobOutcome) -> String {
+    format!("{}, revision {revision}", if has_changed { "changed jobs" } else { "changed no job" })
+}
+
 fn format_put(revision: Revision, prev: Option<&KeyValue>) -> String {
     let before = prev.map(|prev| format!(", before: {prev:?}")).unwrap_or_default();
     format!("put at revision {revision}{before}")
@@ -485,6 +494,7 @@ fn format_txn(response: &TxnCommandResponse) -> String {
             OpCommandResponse::Deleted { revision, count, prev } => {
                 format_delete(*revision, *count, prev)
             }
+            OpCommandResponse::Job(outcome) => format_job(*outcome),
             OpCommandResponse::Txn(response) => format_txn(response),
             OpCommandResponse::Deferred { revision, .. } => {
                 format!("deferred, revision {revision}")

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::mvcc::{LongRead, Order, Query, SortBy};
-use crate::state_machine::queue::{ClaimTag, UnclaimCommand};
 use crate::state_machine::txn::{OpCommandResponse, RangeReads};
 use crate::test_effort::proptest_cases;
 
@@ -37,16 +36,14 @@ proptest! {
         txns in proptest::collection::vec(proptest::collection::vec(command(), 1..6), 1..10),
         max_changes in 1_usize..5,
     ) {
-        let [mut whole, mut divided] = [(); 2].map(|()| StateMachine::new(genesis()));
+        let [mut whole, mut divided] = [(); 2].map(|()| ticked_machine());
         divided.set_limits(MachineLimits::with_max_changes(max_changes));
-        let lease = Command::Grant { lease: LeaseId::new(1), ttl: 1000, scope: Bytes::new() };
-        let grant = Proposal { origin: origin(1, 1, 1, 1), command: lease };
-        prop_assert_eq!(apply(&mut whole, &grant), apply(&mut divided, &grant));
         for (mut proposal, number) in log.into_iter().zip(0..) {
             if number % 3 == 0 {
                 let op = |command: Command| match command {
                     Command::Put(put) => Some(OpCommand::Put(put)),
                     Command::Delete(delete) => Some(OpCommand::Delete(delete)),
+                    Command::Job(job) => Some(OpCommand::Job(job)),
                     _ => None,
                 };
                 let success = txns[number % txns.len()].iter().cloned().filter_map(op).collect();
@@ -190,34 +187,6 @@ fn a_deferred_read_fails_if_its_state_is_gone() {
     collect_all(&mut machine, 0);
     let error = RangeReads::default().complete(&mut response, &mut 1000).unwrap_err();
     assert!(error.is_compacted(), "{error}");
-}
-
-/// `SEL-15`: the search for one of many claims takes steps too, and a search for an item counts.
-#[test]
-fn queue_commands_count_the_keys_that_they_examine() {
-    const ITEMS: u8 = 40;
-    let mut machine = filled(1);
-    let (queue, lease) = (Bytes::from_static(b"q/"), LeaseId::new(1));
-    write(&mut machine, Command::Grant { lease, ttl: 1000, scope: Bytes::new() });
-    let tag = |id: u8| ClaimTag { lease, id: vec![id].into() };
-    for id in 0..ITEMS {
-        let (queue, empty) = (queue.clone(), Bytes::new());
-        let item =
-            EnqueueCommand { queue: queue.clone(), priority: 0, value: empty.clone(), lease };
-        write(&mut machine, Command::Enqueue(item));
-        write(
-            &mut machine,
-            Command::Take(TakeCommand { queue, hint: empty, claim: Some(tag(id)) }),
-        );
-        assert!(machine.examined_keys() > usize::from(id));
-    }
-    for (id, deleted) in [(ITEMS - 1, 1), (ITEMS - 1, 0), (ITEMS - 4, 1)] {
-        let before = machine.applied().0.get();
-        let unclaim = UnclaimCommand { queue: queue.clone(), claim: tag(id) };
-        let response = write(&mut machine, Command::Unclaim(unclaim));
-        assert!(matches!(response, CommandResponse::Deleted { count, .. } if count == deleted));
-        assert!(machine.applied().0.get() - before >= 9, "an entry examines four claims");
-    }
 }
 
 /// SEL-16

@@ -6,6 +6,7 @@ use super::*;
 use crate::ids::{Index, Term};
 use crate::mvcc::Mvcc;
 use crate::state_machine::lease::LeaseTable;
+use crate::state_machine::queue::{JobContext, JobIndex};
 use crate::state_machine::unfinished::ChangeStep;
 use crate::state_machine::{AttributeTable, CommandResponse};
 use crate::test_effort::proptest_cases;
@@ -42,7 +43,7 @@ fn paths(ops: &[OpCommand]) -> Vec<Vec<&OpCommand>> {
     let mut all = vec![Vec::new()];
     for op in ops {
         let next = match op {
-            OpCommand::Range(_) | OpCommand::Enqueue(_) => continue,
+            OpCommand::Range(_) | OpCommand::Job(_) => continue,
             OpCommand::Put(_) | OpCommand::Delete(_) => vec![vec![op]],
             OpCommand::Txn(txn) => [paths(&txn.success), paths(&txn.failure)].concat(),
         };
@@ -172,8 +173,9 @@ fn skipping_reads_changes_nothing_else() {
         let (mut leases, mut detached) = (LeaseTable::default(), Vec::new());
         let mut step = ChangeStep::new(mvcc, &mut leases, &mut detached, 2);
         let mut run = TxnRun::new(txn.clone(), with_responses);
+        let jobs = &mut JobContext { index: &mut JobIndex::default(), now: 0 };
         match run
-            .run(&mut step, &AttributeTable::default(), &mut StubValues::default())
+            .run(&mut step, jobs, &AttributeTable::default(), &mut StubValues::default())
             .unwrap()
             .unwrap()
         {

@@ -39,5 +39,5 @@ pub(crate) fn notify_and_poll<F: Future + Unpin>(
 
 pub(crate) fn all_keys(store: &Store) -> Vec<String> {
     let all = store.range(KeyRange::all()).serializable().wait().unwrap();
-    all.kvs.iter().map(|kv| String::from_utf8(kv.key().to_vec()).unwrap()).collect()
+    all.kvs.iter().map(|kv| String::from_utf8_lossy(kv.key()).into_owned()).collect()
 }

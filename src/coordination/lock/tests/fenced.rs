@@ -14,6 +14,9 @@ fn boxed<T>(
     Box::pin(async { call.await.map(drop) })
 }
 
+/// The position of the claim in [`WRITES`]. It waits for a job before it writes.
+const CLAIM: usize = 8;
+
 const WRITES: [FencedWrite; 13] = [
     |store, _| boxed(store.put("k", "2")),
     |store, _| boxed(store.delete("k")),
@@ -22,7 +25,7 @@ const WRITES: [FencedWrite; 13] = [
     |store, _| boxed(store.txn().then(Op::get("k"))),
     |store, _| boxed(store.transact(async |tx| tx.put("k", "2"))),
     |store, _| boxed(store.queue("q").enqueue("job")),
-    |store, _| boxed(store.queue("q").dequeue()),
+    |store, _| boxed(store.queue("q").clear()),
     |store, session| boxed(store.queue("q").claim(session)),
     |store, session| boxed(store.lock("m").acquire(session)),
     |store, session| boxed(store.barrier("b").hold_with(session)),
@@ -44,6 +47,10 @@ fn the_cluster_checks_every_fence_of_every_write() {
             node.set_mode(FakeMode::Hold);
             let mut late = write(guards[0].store(), &session);
             assert!(poll_once(&mut late).is_none(), "write {number}");
+            if number == CLAIM {
+                node.respond();
+                assert!(poll_once(&mut late).is_none());
+            }
             let requests = node.take_held();
             node.set_mode(FakeMode::RespondAtOnce);
             let deleted = store.delete(guards[lost].key().clone()).wait().unwrap();

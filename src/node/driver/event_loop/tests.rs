@@ -1,5 +1,6 @@
 //! Tests of the event loop: the clock, timers, and the memory for history.
 
+mod jobs;
 mod scans;
 mod shares;
 

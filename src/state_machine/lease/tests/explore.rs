@@ -198,7 +198,7 @@ impl RenewalModel {
     fn key(&self) -> impl Ord + use<> {
         let Self { now, term, leases, ticked_until, tick_applied_at, holders } = self;
         let untils: Vec<_> = leases.iter().map(|(id, lease)| (id, lease.until)).collect();
-        let clock = (leases.clock(), leases.last_tick_term());
+        let clock = (leases.clock().now, leases.clock().last_tick_term);
         ((*now, *term, *ticked_until, *tick_applied_at), holders.clone(), clock, untils)
     }
 

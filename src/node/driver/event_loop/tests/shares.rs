@@ -2,14 +2,13 @@
 
 use super::scans::compare_all;
 use super::*;
-use crate::state_machine::queue::TakeCommand;
 use crate::state_machine::txn::{CompareOperator, CompareTarget};
 use crate::state_machine::{STEP_COST, write_cost};
 
 type Receiver = oneshot::Receiver<Result<Response>>;
 
 impl SingleMember {
-    fn with_room(mut self) -> Self {
+    pub(super) fn with_room(mut self) -> Self {
         self.mailbox = Mailbox::new(MailboxLimits {
             max_requests: roomy_limits().max_pending_requests,
             max_request_bytes: roomy_limits().max_pending_bytes,
@@ -159,15 +158,8 @@ fn a_larger_write_in_flight_holds_up_no_small_one() {
 /// SEL-18
 #[test]
 fn short_commands_cost_the_keys_that_they_touch() {
-    let mut member = SingleMember::filled(MAX_CHANGES, b"").with_room();
-    for at in 0..100 {
-        member.write(&Command::Put(PutCommand::new(format!("q/~p{at}").into(), Bytes::new())));
-    }
-    let take = TakeCommand { queue: "q/".into(), hint: Bytes::new(), claim: None };
-    for (command, least) in [(revoke(), STEP_COST), (Command::Take(take), 20_000)] {
-        let cost = write_cost(&command.encode(), member.driver.core.machine());
-        assert!(cost >= least, "{command:?} costs {cost}");
-    }
+    let member = SingleMember::filled(MAX_CHANGES, b"").with_room();
+    assert!(write_cost(&revoke().encode(), member.driver.core.machine()) >= STEP_COST);
 }
 
 /// SEL-21

@@ -13,6 +13,7 @@ use crate::mvcc::{
 };
 use crate::remote::{ClientFrame, MemberFrame, MemberMessage, RelayedWrite, whole_frame};
 use crate::state_machine::lease::{LeaseFilter, LeasePage, LeaseTerms};
+use crate::state_machine::queue::{ClaimedJob, JobOutcome};
 use crate::state_machine::txn::{OpCommandResponse, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{CommandResponse, KeyIdentity, LeaseKeys, MemberRejection, Rejection};
 use crate::transport::Lane;
@@ -63,7 +64,8 @@ fn lookups() -> Vec<Lookup> {
         Lookup::MemberNames,
         Lookup::AwaitRevision(REVISION),
         Lookup::AwaitKeyGone(key),
-        Lookup::AwaitItem("queue".into()),
+        Lookup::AwaitJob("queue".into()),
+        Lookup::Clock,
     ]
 }
 
@@ -202,7 +204,16 @@ fn command_responses() -> Vec<CommandResponse> {
         CommandResponse::Put { revision, prev: Some(kv()) },
         CommandResponse::Deleted { revision, count: 2, prev: vec![kv()] },
         CommandResponse::Txn(txn_response()),
-        CommandResponse::Taken { revision, item: Some(kv()) },
+        CommandResponse::Claimed {
+            revision,
+            job: Some(Box::new(ClaimedJob {
+                value: kv(),
+                priority: 1,
+                attempts: 2,
+                has_more: true,
+            })),
+        },
+        CommandResponse::Job(JobOutcome { revision, position: 1, has_changed: true }),
         CommandResponse::Compacted { revision },
         CommandResponse::Announced,
         CommandResponse::AttributeSet { existed: true },
@@ -236,7 +247,7 @@ fn responses() -> Vec<Response> {
         Response::Chunk(ChunkPage { revision, kvs: vec![kv().without_value()], more: true }),
         Response::Hash(KeyHash { current: revision, value: 1, revision: EARLIER, compacted }),
         Response::MemberNames([(MEMBER, "name".to_owned())].into_iter().collect()),
-        Response::Item("key".into()),
+        Response::Clock(7),
     ];
     responses.extend(errors().into_iter().map(Response::Failed));
     responses.extend(command_responses().into_iter().map(Response::Applied));

@@ -1,0 +1,59 @@
+//! Which of the waiting consumers a job wakes.
+
+use super::*;
+use crate::state_machine::queue::{JobChange, JobCommand, NewJob};
+use crate::state_machine::reserved::ReservedKind;
+
+type Waiter = oneshot::Receiver<Result<Response>>;
+
+impl SingleMember {
+    fn wait_for_job(&mut self, queue: &[u8]) -> Waiter {
+        let lookup = Lookup::AwaitJob(ReservedKind::Queue.directory(queue).unwrap());
+        let (submission, receiver) = Submission::new(Request::lookup(lookup), Duration::MAX);
+        self.mailbox.push_request(submission, self.now.get()).unwrap();
+        self.run_once(|_, _| ());
+        receiver
+    }
+
+    fn enqueue(&mut self, queue: &[u8]) {
+        let queue = ReservedKind::Queue.directory(queue).unwrap();
+        self.write(&Command::Job(JobCommand {
+            queue,
+            change: JobChange::Enqueue(NewJob::default()),
+        }));
+    }
+
+    fn run_until_next_check(&mut self) {
+        self.now.set(self.now.get().after(Duration::from_millis(100)));
+        self.run_once(|_, _| ());
+    }
+}
+
+/// JOB-9
+#[test]
+fn a_job_wakes_one_consumer_and_all_if_it_stays_ready() {
+    let mut member = SingleMember::filled(0, b"").with_room();
+    drop(member.wait_for_job(b"q"));
+    let waiters = [b"q", b"q", b"q", b"r"].map(|queue| member.wait_for_job(queue));
+    let woken = || waiters.each_ref().map(Waiter::has_message);
+    member.enqueue(b"q");
+    assert_eq!(woken(), [true, false, false, false]);
+    member.run_until_next_check();
+    assert_eq!(woken(), [true, false, false, false]);
+    member.run_until_next_check();
+    assert_eq!(woken(), [true, true, true, false]);
+    assert!(member.wait_for_job(b"q").has_message());
+}
+
+/// JOB-9
+#[test]
+fn the_waiting_consumers_have_a_limit_in_bytes() {
+    let (mut member, name) = (SingleMember::new(), [b'q'; 4000]);
+    let waiters = std::iter::repeat_with(|| member.wait_for_job(&name));
+    let waiters = Vec::from_iter(waiters.take(20_000).take_while(|it| !it.has_message()));
+    assert!((15_000..16_000).contains(&waiters.len()));
+    assert!(member.wait_for_job(b"q").recv().unwrap().unwrap_err().is_overloaded());
+    drop(waiters);
+    member.run_until_next_check();
+    assert!(!member.wait_for_job(b"q").has_message());
+}

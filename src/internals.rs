@@ -49,8 +49,8 @@ pub use crate::simulated_disk::{disk, rng};
 pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS};
 pub use crate::state_machine::queue::{ClaimTag, EnqueueCommand, TakeCommand, UnclaimCommand};
 pub use crate::state_machine::txn::{
-    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
-    PutCommand, TxnCommand, TxnCommandResponse,
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, OpCommand,
+    OpCommandResponse, PutCommand, TxnCommand, TxnCommandResponse,
 };
 pub use crate::state_machine::{
     Announcement, Candidacy, Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member,

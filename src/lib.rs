@@ -99,6 +99,8 @@
 //!
 //! - Put a key: [`Store::put`]; also return the previous value:
 //!   [`Put::prev_value`](kv::Put::prev_value)
+//! - Write a key that expires: [`Put::ttl`](kv::Put::ttl); only a new key:
+//!   [`Put::if_absent`](kv::Put::if_absent)
 //! - Delete a key or a range: [`Store::delete`]; also return the values:
 //!   [`Delete::prev_values`](kv::Delete::prev_values)
 //! - Compare and write atomically: [`Store::txn`], [`Compare`], [`Op`]
@@ -509,8 +511,8 @@ pub mod txn {
 #[cfg(feature = "serde")]
 pub mod typed {
     pub use crate::api::{
-        Codec, CodecError, Json, Typed, TypedCache, TypedRangeResponse, TypedRead, TypedStore,
-        TypedTransaction,
+        Codec, CodecError, Json, Typed, TypedBatch, TypedCache, TypedEvent, TypedListing,
+        TypedRangeResponse, TypedRead, TypedStore, TypedTransaction, TypedWatch, TypedWatcher,
     };
     pub use crate::coordination::{TypedClaim, TypedItem, TypedPriorityQueue, TypedQueue};
 }

@@ -22,6 +22,7 @@ use crate::state_machine::{Command, Restriction};
 /// |---|---|
 /// | a read, a watcher, a condition | to read its whole range; adjacent ranges count as one |
 /// | a put, a delete | to write its whole range; also to read it, for previous values |
+/// | a put with `if_absent` | to read and write its key |
 /// | a transaction | what all conditions and all operations of both branches need |
 /// | a lock, an election or a queue `name` | to read and write the prefix `name/` |
 /// | an enqueue | to write the prefix `name/` |
@@ -182,6 +183,9 @@ impl Access {
                 if lease.get() != 0 && self.client.is_some() && !self.owns_all_leases() =>
             {
                 Err(self.denied("choose the id of a lease"))
+            }
+            Command::ExtendedPut(it) => {
+                self.check_write(&KeyRange::key(&it.put.key), it.put.prev || it.if_absent)
             }
             Command::Put(put) => self.check_put(put),
             Command::Delete(DeleteCommand { range, prev }) => self.check_write(range, *prev),

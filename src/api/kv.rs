@@ -5,17 +5,19 @@ mod tests;
 
 use bytes::{Bytes, BytesMut};
 use std::mem;
+use std::time::Duration;
 
 use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use super::fence::check_fence_count;
+use super::lease::effective_ttl;
 use super::response::{DeleteResponse, PutResponse};
-use super::txn::{Op, OpKind};
+use super::txn::{Op, OpKind, PutOp};
 use crate::api::Store;
 use crate::backend::Limits;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
 use crate::mvcc::KeyRange;
-use crate::state_machine::txn::{DeleteCommand, PutCommand};
+use crate::state_machine::txn::{DeleteCommand, ExtendedPutCommand, PutCommand};
 use crate::state_machine::{Command, CommandResponse, Restriction};
 
 /// An upper bound for what the stamp of a client adds to a command: a name and three numbers.
@@ -67,13 +69,15 @@ impl_call!(Put -> PutResponse);
 #[derive(Debug)]
 pub(crate) struct PutMethod {
     put: PutCommand,
+    ttl: Option<Duration>,
+    if_absent: bool,
     /// The error of the codec, if it could not encode the value. The put fails with it.
     encoding_error: Option<Box<Error>>,
 }
 
 impl PutMethod {
     pub(crate) fn new(key: Bytes, value: Bytes) -> Self {
-        Self { put: PutCommand::new(key, value), encoding_error: None }
+        Self { put: PutCommand::new(key, value), ttl: None, if_absent: false, encoding_error: None }
     }
 }
 
@@ -93,6 +97,47 @@ impl Put {
     /// in a [scope](Store::scoped) that does not contain the key.
     pub fn lease(mut self, lease: LeaseId) -> Self {
         self.call.method_mut().put.lease = lease;
+        self
+    }
+
+    /// Deletes the key when `ttl` has passed, unless the key is written again before.
+    ///
+    /// The put [grants](crate::lease::Grant) a new lease and attaches the key to it, in one write.
+    /// The TTL has the limits of a grant. [`PutResponse::lease`] is the id of the lease. A put that
+    /// writes nothing grants no lease.
+    ///
+    /// A lease remains until it expires, even if a later put has detached its key. So extend the
+    /// life of a key with [`Store::keep_alive`], which is cheaper than another put.
+    ///
+    /// The put fails with [`is_invalid`](Error::is_invalid) if [`lease`](Self::lease),
+    /// [`ignore_lease`](Self::ignore_lease) or [`ignore_value`](Self::ignore_value) is set too, or
+    /// if it is part of a transaction. For a transaction, grant a lease first.
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let hour = std::time::Duration::from_secs(3600);
+    /// if store.put("alerts/disk", "sent").if_absent().ttl(hour).await?.written {
+    ///     println!("the first alert in this hour");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.call.method_mut().ttl = Some(ttl);
+        self
+    }
+
+    /// Writes the key only if it does not exist. [`PutResponse::written`] tells whether it did.
+    ///
+    /// If the key exists, the put succeeds and changes nothing, and
+    /// [`prev_value`](Self::prev_value) returns the existing key. The handle needs the
+    /// [access](crate::Access) to read the key. In a transaction, the put counts as a nested
+    /// transaction towards the limits, and does not affect the other operations.
+    ///
+    /// The put fails with [`is_invalid`](Error::is_invalid) if
+    /// [`ignore_value`](Self::ignore_value) or [`ignore_lease`](Self::ignore_lease) is set too.
+    pub fn if_absent(mut self) -> Self {
+        self.call.method_mut().if_absent = true;
         self
     }
 
@@ -135,14 +180,24 @@ impl Method for PutMethod {
         if let Some(error) = &self.encoding_error {
             return Err(error.duplicate());
         }
-        context.write(&Command::Put(put))
+        if self.ttl.is_none() && !self.if_absent {
+            return context.write(&Command::Put(put));
+        }
+        let ttl = self.ttl.map(|ttl| effective_ttl(ttl, context.store.limits().min_ttl));
+        let (ttl, scope) = (ttl.transpose()?.unwrap_or(0), context.store.scope().lease_scope());
+        let extended = ExtendedPutCommand { ttl, scope, if_absent: self.if_absent, put };
+        extended.check()?;
+        context.write(&Command::ExtendedPut(Box::new(extended)))
     }
 
     fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<Steps<PutResponse>> {
-        let CommandResponse::Put { revision, prev } = response else {
-            return Err(write_error("put", response));
-        };
-        Ok(Steps::Done(PutResponse::new(store, revision, prev)))
+        Ok(Steps::Done(match response {
+            CommandResponse::Put { revision, prev } => PutResponse::new(store, revision, prev),
+            CommandResponse::ExtendedPut { revision, prev, written, granted } => {
+                PutResponse { written, lease: granted, ..PutResponse::new(store, revision, prev) }
+            }
+            other => return Err(write_error("put", other)),
+        }))
     }
 }
 
@@ -150,7 +205,11 @@ impl From<Put> for Op {
     fn from(put: Put) -> Self {
         Self::of_request(&put.call, |method| match &method.encoding_error {
             Some(error) => Err(error.duplicate()),
-            None => Ok(OpKind::Put(method.put.clone())),
+            None if method.ttl.is_some() => Err(Error::invalid(
+                "a put with a TTL cannot be part of a transaction: grant a lease first, and pass \
+                 it to the option lease",
+            )),
+            None => Ok(OpKind::Put(PutOp { put: method.put.clone(), if_absent: method.if_absent })),
         })
     }
 }

@@ -95,8 +95,8 @@ pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub use txn::{Compare, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
 #[cfg(feature = "serde")]
 pub use typed::{
-    Codec, CodecError, Json, Typed, TypedCache, TypedRangeResponse, TypedRead, TypedStore,
-    TypedTransaction,
+    Codec, CodecError, Json, Typed, TypedBatch, TypedCache, TypedEvent, TypedListing,
+    TypedRangeResponse, TypedRead, TypedStore, TypedTransaction, TypedWatch, TypedWatcher,
 };
 pub use watch::{
     ListAndWatch, Listing, Next, Watch, WatchBatch, WatchCanceller, WatchCompacted, WatchEnd,

@@ -302,6 +302,12 @@ impl RangeRead {
         self
     }
 
+    #[cfg(feature = "serde")]
+    pub(super) fn skip_reserved(mut self) -> Self {
+        self.query().skips_reserved = true;
+        self
+    }
+
     /// Returns only the number of keys in the range, regardless of the limit and the filters.
     pub fn count_only(mut self) -> Self {
         self.query().count_only = true;

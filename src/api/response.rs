@@ -34,17 +34,22 @@ impl Header {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PutResponse {
-    /// The member that has responded, and the revision of the put.
+    /// The member that has responded. The revision is that of the put, or the current one if
+    /// nothing was written.
     pub header: Header,
     /// The previous key and value, if the key existed and
     /// [`Put::prev_value`](crate::kv::Put::prev_value) was set.
     pub prev_kv: Option<KeyValue>,
+    /// False if [`Put::if_absent`](crate::kv::Put::if_absent) was set and the key existed.
+    pub written: bool,
+    /// The lease that was granted for [`Put::ttl`](crate::kv::Put::ttl).
+    pub lease: Option<LeaseId>,
 }
 
 impl PutResponse {
     pub(super) fn new(store: &Store, revision: Revision, prev: Option<KeyValue>) -> Self {
         let prev_kv = prev.map(|kv| store.scope().strip_kv(kv));
-        Self { header: Header::new(store, revision), prev_kv }
+        Self { header: Header::new(store, revision), prev_kv, written: true, lease: None }
     }
 }
 

@@ -265,7 +265,12 @@ impl Store {
 
     /// Creates a copy of a range that stays up to date: see [`Cache`](crate::watch::Cache).
     pub fn cache(&self, range: impl Into<KeyRange>) -> CacheBuilder {
-        CacheBuilder { call: MethodCall::new(self, Read::new(CacheQuery::new(self, range.into()))) }
+        let range = range.into();
+        self.cache_of(self.watch(range.clone()), range)
+    }
+
+    pub(super) fn cache_of(&self, watch: Watch, range: KeyRange) -> CacheBuilder {
+        CacheBuilder { call: MethodCall::new(self, Read::new(CacheQuery::new(watch, range))) }
     }
 
     /// Hashes the data of this member, to compare it with other members: see [`HashRead`].

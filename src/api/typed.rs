@@ -9,6 +9,7 @@ mod read;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod watch;
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -20,11 +21,11 @@ use serde::de::DeserializeOwned;
 pub use self::cache::TypedCache;
 pub use self::read::TypedRead;
 pub use self::transaction::TypedTransaction;
+pub use self::watch::{TypedBatch, TypedEvent, TypedListing, TypedWatch, TypedWatcher};
 use super::CacheBuilder;
 use super::kv::{Delete, Put};
 use super::read::{Get, RangeRead};
 use super::response::{GetResponse, Header, RangeResponse};
-use super::watch::Watch;
 use crate::api::Store;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, KeyValue};
@@ -98,14 +99,15 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 ///
 /// Writes return the untyped requests [`Put`] and [`Delete`], with all their options and responses.
 /// Reads decode the values: see [`TypedRead`]. To decode a [`KeyValue`] from
-/// another source, such as a stream, an event or a previous value, use [`decode`](Self::decode).
+/// another source, such as a stream or a previous value, use [`decode`](Self::decode).
 ///
 /// Puts, deletions and reads can also be operations of a transaction. The handle creates
 /// [queues](Self::queue) and [caches](Self::cache) of `T` too. For a function that runs as a
 /// transaction, see [`Transaction::typed`](crate::txn::Transaction::typed).
 ///
 /// The handle reaches the same keys as the [`Store`] that it was created from, which may be
-/// [scoped](crate::Store::scoped).
+/// [scoped](crate::Store::scoped). Its ranges, caches and watchers skip
+/// [reserved](KeyValue::is_reserved) keys, unless their range starts at such a key.
 ///
 /// ```no_run
 /// use serde::{Deserialize, Serialize};
@@ -157,7 +159,9 @@ pub struct TypedRangeResponse<T> {
     pub kvs: Vec<Typed<T>>,
     /// Whether the limit has cut off some keys.
     pub more: bool,
-    /// The number of keys in the range, regardless of the limit and the filters.
+    /// The number of keys in the range, regardless of the limit and the filters. It includes the
+    /// [reserved](KeyValue::is_reserved) keys only if `more` is true, because a page does not
+    /// examine the keys after it. [`count_only`](TypedRead::count_only) examines all keys.
     pub count: u64,
 }
 
@@ -197,7 +201,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// read and [`decode`](Self::decode) the values one by one. Also use an untyped read for
     /// [`keys_only`](RangeRead::keys_only), because there are no values to decode.
     pub fn range(&self, range: impl Into<KeyRange>) -> TypedRead<RangeRead, TypedRangeResponse<T>> {
-        TypedRead::new(self.store.range(range), decode_range::<T, C>)
+        TypedRead::new(self.store.range(range).skip_reserved(), decode_range::<T, C>)
     }
 
     /// Deletes a key, or the keys of a range: see [`Delete`].
@@ -205,16 +209,16 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
         self.store.delete(range)
     }
 
-    /// Watches a key or a range: see [`Watch`].
-    ///
-    /// Use [`decode`](Self::decode) for the values in the events.
-    pub fn watch(&self, range: impl Into<KeyRange>) -> Watch {
-        self.store.watch(range)
+    /// Watches a key or a range: see [`TypedWatch`].
+    pub fn watch(&self, range: impl Into<KeyRange>) -> TypedWatch<T, C> {
+        TypedWatch::new(self.store.watch(range).skip_reserved())
     }
 
     /// Creates a copy of a range that stays up to date: see [`TypedCache`].
     pub fn cache(&self, range: impl Into<KeyRange>) -> TypedRead<CacheBuilder, TypedCache<T, C>> {
-        TypedRead::new(self.store.cache(range), |cache| cache.map(TypedCache::new))
+        let range = range.into();
+        let cache = self.store.cache_of(self.store.watch(range.clone()).skip_reserved(), range);
+        TypedRead::new(cache, |cache| cache.map(TypedCache::new))
     }
 
     /// Encodes a value, for example for a [condition](crate::Compare::value).
@@ -271,12 +275,12 @@ pub(crate) fn decode_value<T, C: Codec<T>>(bytes: &[u8], what: fmt::Arguments<'_
 }
 
 fn decode<T, C: Codec<T>>(kv: KeyValue) -> Result<Typed<T>> {
+    Ok(Typed { value: decode_kv::<T, C>(&kv)?, kv })
+}
+
+fn decode_kv<T, C: Codec<T>>(kv: &KeyValue) -> Result<T> {
     let (key, revision) = (kv.key().escape_ascii(), kv.mod_revision());
-    let value = decode_value::<T, C>(
-        kv.value(),
-        format_args!("the value of \"{key}\" at revision {revision}"),
-    )?;
-    Ok(Typed { value, kv })
+    decode_value::<T, C>(kv.value(), format_args!("the value of \"{key}\" at revision {revision}"))
 }
 
 fn decode_get<T, C: Codec<T>>(response: Result<GetResponse>) -> Result<Option<Typed<T>>> {

@@ -82,8 +82,13 @@ fn added_bytes(reader: &MvccReader, command: &Command) -> usize {
             VERSION_BYTES + queue.len() + claim.id.len()
         }
         Command::Grant { .. } => LEASE_BYTES,
+        Command::ExtendedPut(it) => put_bytes(reader, &it.put) + lease_bytes(it),
         _ => 0,
     }
+}
+
+fn lease_bytes(put: &txn::ExtendedPutCommand) -> usize {
+    if put.ttl > 0 { LEASE_BYTES } else { 0 }
 }
 
 /// Returns whether the quota rejects even the smallest put: a key of one byte without a lease.
@@ -117,6 +122,7 @@ fn frees_space(reader: &MvccReader, command: &Command, surplus: usize) -> bool {
     let frees = |growth: i128| growth + surplus as i128 <= 0;
     match command {
         Command::Put(put) => frees(put_growth(reader, put)),
+        Command::ExtendedPut(it) => frees(put_growth(reader, &it.put) + lease_bytes(it) as i128),
         Command::Txn(txn) => [&txn.success, &txn.failure].into_iter().all(|ops| {
             branch_bytes(reader, ops) == 0 || frees(branch_growth(reader, ops, &mut VecSet::new()))
         }),

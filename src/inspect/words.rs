@@ -33,6 +33,11 @@ pub(super) fn conf_change(data: Bytes) -> String {
 
 pub(super) fn command(command: &Command) -> String {
     match command {
+        Command::ExtendedPut(it) => {
+            let lease = (it.ttl > 0).then(|| format!(" with a new lease of {} ms", it.ttl));
+            let condition = if it.if_absent { " if it is absent" } else { "" };
+            format!("{}{}{condition}", put(&it.put), lease.unwrap_or_default())
+        }
         Command::Put(it) => put(it),
         Command::Delete(it) => format!("delete {}", range(&it.range)),
         Command::Txn(it) => txn(it, MAX_LEVELS),

@@ -171,11 +171,18 @@ impl fmt::Debug for Event {
 pub struct EventFilter {
     pub no_puts: bool,
     pub no_deletes: bool,
+    /// Whether to [skip](super::is_skipped) reserved keys.
+    pub no_reserved: bool,
 }
 
-impl_encode!(struct EventFilter { no_puts, no_deletes });
+impl_encode!(struct EventFilter { no_puts, no_deletes, no_reserved });
 
 impl EventFilter {
+    /// Returns whether a watcher of `range` leaves out `key`, in its events and in its listing.
+    pub fn skips_key(self, range: &KeyRange, key: &[u8]) -> bool {
+        self.no_reserved && super::is_skipped(range, key)
+    }
+
     fn matches(self, record: &Record) -> bool {
         if record.is_tombstone() { !self.no_deletes } else { !self.no_puts }
     }
@@ -349,7 +356,9 @@ impl ChangeCollector<'_> {
     /// Returns the position to continue at if the size limit was reached, otherwise `None`.
     fn collect(&mut self, records: &[Record]) -> Option<Position> {
         for record in records {
-            if self.query.range.contains(record.key()) && self.query.filter.matches(record) {
+            let ChangesQuery { range, filter, .. } = self.query;
+            let key = record.key();
+            if range.contains(key) && filter.matches(record) && !filter.skips_key(range, key) {
                 let event = self.build_event(record);
                 self.bytes += event.bytes();
                 self.events.push(event);

@@ -207,6 +207,21 @@ impl KeyValue {
     pub fn lease(&self) -> LeaseId {
         self.record.lease()
     }
+
+    /// Returns whether the key is reserved: it belongs to a lock, a queue or a similar type.
+    ///
+    /// Such a key contains the bytes `\xffquorate/`. Untyped ranges and watchers return it like any
+    /// other key, and typed ones skip it.
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let data = store.range(..).wait()?.into_iter().filter(|kv| !kv.is_reserved());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn is_reserved(&self) -> bool {
+        super::reserved_prefix_len(self.record.key()).is_some()
+    }
 }
 
 /// Returns bytes as text. `what` names them in the error.

@@ -132,6 +132,7 @@ mod query;
 mod range_set;
 mod read;
 mod record;
+mod reserved_keys;
 mod restore;
 mod scan;
 mod sizes;
@@ -164,6 +165,7 @@ pub use self::query::{Order, Query, RangePage, RevisionBounds, SortBy};
 pub use self::range_set::RangeSet;
 pub use self::read::MvccReader;
 pub use self::record::{MAX_PINNED_VALUE_BYTES, Position, Record, RecordFields, RecordPages};
+pub use self::reserved_keys::{RESERVED_MARKER, is_skipped, reserved_prefix_len};
 pub use self::scan::RangeScan;
 pub use self::value_files::{
     FileDamage, KeyValues, MissingValues, ReadPattern, VALUE_BATCH_BYTES, ValueFiles,

@@ -2,7 +2,7 @@
 //!
 //! They always apply in the same order: select the range, filter, sort, limit, hide values. The
 //! limit therefore applies to the keys that pass the filters, in the requested order. The count
-//! always covers the whole range.
+//! covers the whole range, except with [`Query::skips_reserved`].
 
 use super::{KeyValue, Record};
 use crate::codec::impl_encode;
@@ -64,6 +64,9 @@ pub struct Query {
     pub keys_only: bool,
     /// Whether to return only the count. Takes precedence over `keys_only`.
     pub count_only: bool,
+    /// Whether to [skip](super::is_skipped) reserved keys. The count leaves them out too, unless
+    /// the limit has cut off keys: the scan then counts the others without examining them.
+    pub skips_reserved: bool,
 }
 
 /// The result of a range read.
@@ -93,6 +96,7 @@ impl Query {
             create_revision: RevisionBounds::default(),
             keys_only: false,
             count_only: false,
+            skips_reserved: false,
         }
     }
 
@@ -108,7 +112,7 @@ impl Query {
 
     pub(super) fn has_filters(&self) -> bool {
         let none = RevisionBounds::default();
-        (self.mod_revision, self.create_revision) != (none, none)
+        self.skips_reserved || (self.mod_revision, self.create_revision) != (none, none)
     }
 
     /// Returns whether the key passes the filters.

@@ -18,7 +18,7 @@ use super::leaf::{LEAF_SLOTS, Leaf, key_head};
 use super::live_count::LiveCount;
 use super::query::{Order, Query, RangePage, SortBy};
 use super::tree::Visitor;
-use super::{KeyValue, NeedsValues, Record, VALUE_BATCH_BYTES};
+use super::{KeyValue, NeedsValues, Record, VALUE_BATCH_BYTES, is_skipped};
 use crate::ids::Revision;
 
 /// Adding a key to the heap, or taking one out, costs as much as examining this many keys.
@@ -50,6 +50,8 @@ pub struct RangeScan {
     is_walk_complete: bool,
     /// The number of live keys so far.
     count: usize,
+    /// The number of reserved keys that the query has skipped so far.
+    skipped: usize,
     /// The number of keys so far that pass the filters. It can stop at one more than the limit.
     matches: usize,
     /// The result so far. A sort fills it from the last key to the first.
@@ -89,12 +91,13 @@ impl RangeScan {
                 self.kvs.push(query.hide_value(key.kv));
             }
         }
-        let Self { count, matches, mut kvs, .. } = std::mem::take(self);
+        let Self { count, skipped, matches, mut kvs, .. } = std::mem::take(self);
         if query.sorts_by() != SortBy::Key {
             kvs.reverse();
         }
         let matches = if query.has_filters() { matches } else { count };
         let more = matches > limit && !query.count_only;
+        let count = if more { count } else { count - skipped };
         let revision = if at.changes == 0 { at.revision } else { at.revision.next() };
         Ok(Some(RangePage { revision, kvs, more, count: count as u64 }))
     }
@@ -187,6 +190,9 @@ struct ScanVisitor<'a> {
 impl ScanVisitor<'_> {
     /// Returns the number of keys that must still pass the filters. After them, keys only count.
     fn missing(&self) -> usize {
+        if self.query.skips_reserved && self.query.count_only {
+            return usize::MAX;
+        }
         // With filters, only one more match shows that the limit has cut off some keys.
         let extra = usize::from(self.query.has_filters() && !self.query.count_only);
         self.wanted.saturating_add(extra).saturating_sub(self.scan.matches)
@@ -202,6 +208,11 @@ impl ScanVisitor<'_> {
         }
         let scan = &mut *self.scan;
         scan.count += records.len();
+        if query.skips_reserved {
+            let live = records.len();
+            records.retain(|record| !is_skipped(&query.range, record.key()));
+            scan.skipped += live - records.len();
+        }
         if query.has_filters() {
             records.retain(|record| query.matches_filters(record));
         }

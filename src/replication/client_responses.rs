@@ -65,6 +65,7 @@ impl ClientResponses {
         let has_data = matches!(
             response,
             CommandResponse::Put { .. }
+                | CommandResponse::ExtendedPut { .. }
                 | CommandResponse::Deleted { .. }
                 | CommandResponse::Txn(_)
                 | CommandResponse::Taken { item: Some(_), .. }

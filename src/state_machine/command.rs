@@ -23,8 +23,8 @@ use super::member::{Announcement, MemberChange, MemberRejection};
 use super::queue::{EnqueueCommand, TakeCommand, UnclaimCommand};
 use super::restriction::Restriction;
 use super::txn::{
-    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, MAX_DEPTH, MAX_ITEMS,
-    OpCommand, PutCommand, TxnCommand,
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, MAX_DEPTH,
+    MAX_ITEMS, OpCommand, PutCommand, TxnCommand,
 };
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode};
 use crate::error::{Error, Result};
@@ -110,6 +110,8 @@ pub enum Command {
     /// Changes nothing: the members compare their states at this entry. Only the leader proposes
     /// it, directly to its own log.
     CheckState,
+    /// Writes a key with a new lease, or only if the key does not exist.
+    ExtendedPut(Box<ExtendedPutCommand>),
 }
 
 /// The maximum number of leases that one command renews.
@@ -135,6 +137,7 @@ impl_encode!(enum Command {
     17: SetAttributes(changes),
     18: OpenOrigin { name },
     19: CheckState,
+    20: ExtendedPut(extended),
 });
 
 const PUT_TAG: u8 = 1;
@@ -148,6 +151,7 @@ const RENEW_TAG: u8 = 11;
 const RAISE_FORMAT_TAG: u8 = 14;
 const CHANGE_MEMBERS_TAG: u8 = 15;
 const CHECK_STATE_TAG: u8 = 19;
+const EXTENDED_PUT_TAG: u8 = 20;
 
 /// The node that made a proposal, and the number of the proposal on that node.
 ///
@@ -192,6 +196,7 @@ impl Command {
     /// Returns whether the response can contain more than a dedup window records.
     pub(super) fn returns_data(&self) -> bool {
         match self {
+            Self::ExtendedPut(extended) => extended.put.prev,
             Self::Put(put) => put.prev,
             Self::Delete(delete) => delete.prev,
             Self::Txn(txn) => !txn.success.iter().chain(&txn.failure).all(OpCommand::is_plain_put),
@@ -216,6 +221,7 @@ impl Command {
     /// Checks what the encoding does not ensure.
     fn check(&self) -> Result<()> {
         let is_valid = match self {
+            Self::ExtendedPut(extended) => return extended.check(),
             Self::Put(put) => return put.check(),
             Self::Delete(delete) => return delete.range.check(),
             // The decoder has checked the depth and the number of operations.
@@ -253,6 +259,7 @@ impl Command {
             | Self::Unclaim(_)
             | Self::Compact { .. }
             | Self::Revoke { .. }
+            | Self::ExtendedPut(_)
             | Self::SetAttributes(_) => true,
             Self::Announce(_)
             | Self::RaiseFormat { .. }
@@ -310,6 +317,7 @@ impl Command {
             | Self::Unclaim(UnclaimCommand { claim, .. }) => visit(claim.lease),
             Self::Txn(txn) => txn.for_each_lease(visit),
             Self::Renew { leases, .. } => leases.iter().for_each(|(lease, _)| visit(*lease)),
+            Self::ExtendedPut(extended) => visit(extended.put.lease),
             Self::Take(_)
             | Self::Delete(_)
             | Self::Compact { .. }
@@ -331,13 +339,17 @@ impl Command {
     /// Before such a command, the leader advances the lease clock to the current time with a tick.
     pub fn starts_lease_ttl(&self) -> bool {
         matches!(self, Self::Grant { .. } | Self::Renew { .. })
+            || matches!(self, Self::ExtendedPut(extended) if extended.ttl > 0)
     }
 
     /// Like [`starts_lease_ttl`](Self::starts_lease_ttl), without decoding the payload.
     ///
     /// The payload must come from [`encode`](Self::encode).
     pub fn encoded_starts_lease_ttl(payload: &[u8]) -> bool {
-        matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(GRANT_TAG | RENEW_TAG)))
+        matches!(
+            payload.get(COMMAND_HEADER_BYTES..),
+            Some([GRANT_TAG | RENEW_TAG, ..] | [EXTENDED_PUT_TAG, 1..=u8::MAX, ..])
+        )
     }
 
     /// Returns false if a payload from [`encode`](Self::encode) surely [needs](Self::needed_values)
@@ -509,7 +521,8 @@ impl_encode!(enum CompareTarget {
     6: Attribute(value),
 });
 impl_encode!(struct Query {
-    range, at, limit, sort, order, mod_revision, create_revision, keys_only, count_only
+    range, at, limit, sort, order, mod_revision, create_revision, keys_only, count_only,
+    skips_reserved
 });
 impl_encode!(enum SortBy {
     1: Key, 2: Version, 3: CreateRevision, 4: ModRevision, 5: Value

@@ -26,6 +26,15 @@ pub enum CommandResponse {
         /// The previous key-value pair, if it was requested and existed.
         prev: Option<KeyValue>,
     },
+    ExtendedPut {
+        /// The revision of the put, or the current revision if it was not written.
+        revision: Revision,
+        /// The key-value pair before the command, if it was requested and existed.
+        prev: Option<KeyValue>,
+        written: bool,
+        /// The lease that the command has granted for its TTL.
+        granted: Option<LeaseId>,
+    },
     Deleted {
         /// The revision of the deletion, or the current revision if nothing was deleted.
         revision: Revision,

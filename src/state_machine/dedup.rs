@@ -86,6 +86,15 @@ pub(super) enum RecordedResponse {
     },
     Rejected(Rejection),
     OriginOpened(Index),
+    ExtendedPut {
+        revision: Revision,
+        /// 0 for no lease. An `Option` would make every slot larger.
+        granted: LeaseId,
+    },
+    /// An extended put that has written nothing, because its key existed.
+    KeyExisted {
+        revision: Revision,
+    },
 }
 
 impl RecordedResponse {
@@ -118,6 +127,12 @@ impl RecordedResponse {
                 Some(Self::Granted(Box::new((*lease, (*ttl, *granted_at)))))
             }
             CommandResponse::OriginOpened(origin) => Some(Self::OriginOpened(*origin)),
+            &CommandResponse::ExtendedPut { revision, written: false, .. } => {
+                Some(Self::KeyExisted { revision })
+            }
+            &CommandResponse::ExtendedPut { revision, granted, .. } => {
+                Some(Self::ExtendedPut { revision, granted: granted.unwrap_or_default() })
+            }
             CommandResponse::Repeated(recorded) => Self::from_response(recorded),
             CommandResponse::Revoked { lease, revision } => {
                 Some(Self::Revoked { lease: *lease, revision: *revision })
@@ -154,6 +169,13 @@ impl RecordedResponse {
                 CommandResponse::Granted { lease, ttl, granted_at }
             }
             Self::OriginOpened(origin) => CommandResponse::OriginOpened(origin),
+            Self::ExtendedPut { revision, granted } => {
+                let granted = Some(granted).filter(|lease| lease.get() != 0);
+                CommandResponse::ExtendedPut { revision, prev: None, written: true, granted }
+            }
+            Self::KeyExisted { revision } => {
+                CommandResponse::ExtendedPut { revision, prev: None, written: false, granted: None }
+            }
             Self::Revoked { lease, revision } => CommandResponse::Revoked { lease, revision },
             Self::Rejected(ref rejection) => CommandResponse::Rejected(rejection.clone()),
         }
@@ -173,6 +195,8 @@ impl_encode!(enum RecordedResponse {
     10: MemberChanged(id),
     11: AttributeSet { existed },
     12: OriginOpened(origin),
+    20: ExtendedPut { revision, granted },
+    21: KeyExisted { revision },
 });
 
 /// The recorded responses to up to `MAX` sequences, from the watermark on.

@@ -97,11 +97,14 @@ impl StateMachine {
             Command::Enqueue(enqueue) => Ok(enqueue.apply(mvcc, leases)),
             Command::Take(take) => take.apply(mvcc, leases, examined),
             Command::Grant { lease, ttl, scope } => {
-                let owner = restriction.client.as_ref().map_or(&[][..], |it| &it.name);
+                let owner = restriction.client_name();
                 let granted = leases.grant(lease, entry.index, ttl, &scope, owner, entry.term);
                 Ok(granted.map_or_else(CommandResponse::Rejected, |lease| {
                     CommandResponse::Granted { lease, ttl, granted_at: entry.index }
                 }))
+            }
+            Command::ExtendedPut(put) => {
+                Ok(put.apply(mvcc, leases, entry, restriction.client_name()))
             }
             Command::Revoke { lease, granted_at, ref scope } => {
                 if leases.find_grant(lease, granted_at, scope).is_none() {

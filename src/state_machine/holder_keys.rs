@@ -64,6 +64,7 @@ impl Command {
     /// Returns whether the command can write keys other than those of locks and claims.
     pub fn adds_data(&self) -> bool {
         match self {
+            Self::ExtendedPut(extended) => extended.put.is_data(),
             Self::Put(put) => put.is_data(),
             Self::Txn(txn) => txn_adds_data(txn),
             Self::Enqueue(_) => true,

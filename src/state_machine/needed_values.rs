@@ -161,6 +161,7 @@ impl KeyValues for CommandResponse {
             Self::Put { prev: kv, .. } | Self::Taken { item: kv, .. } => kv.for_each_kv(visit),
             Self::Deleted { prev, .. } => prev.for_each_kv(visit),
             Self::Txn(txn) => txn.for_each_kv(visit),
+            Self::ExtendedPut { prev, .. } => prev.for_each_kv(visit),
             // A recorded response has no keys, and neither have the other kinds.
             _ => {}
         }

@@ -11,9 +11,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::error::{Error, Result};
-
-/// Follows the scope in every reserved key.
-const MARKER: &[u8] = b"\xffquorate/";
+use crate::mvcc::RESERVED_MARKER;
+pub use crate::mvcc::reserved_prefix_len;
 
 /// What a reserved key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +29,7 @@ impl ReservedKind {
 
     /// Returns the prefix of all keys of this kind, without a scope. It ends with "/".
     pub fn prefix(self) -> Bytes {
-        [MARKER, self.name(), b"/"].concat().into()
+        [RESERVED_MARKER, self.name(), b"/"].concat().into()
     }
 
     /// Returns the prefix of all keys of `name`, without a scope. It ends with "/".
@@ -59,13 +58,4 @@ impl ReservedKind {
         let name_len = named.iter().position(|byte| *byte == b'/')?;
         Some(key.split_at(key.len() - named.len() + name_len + 1))
     }
-}
-
-/// Returns the length of the scope and the marker, or `None` if the key is not reserved.
-pub fn reserved_prefix_len(key: &[u8]) -> Option<usize> {
-    // Few keys have the first byte of the marker, and the search for one byte is fast.
-    if !key.contains(&MARKER[0]) {
-        return None;
-    }
-    key.windows(MARKER.len()).position(|window| window == MARKER).map(|at| at + MARKER.len())
 }

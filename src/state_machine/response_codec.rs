@@ -31,6 +31,7 @@ impl CommandResponse {
             Self::Deleted { prev, .. } => sum_bytes(prev),
             Self::Txn(txn) => txn.data_bytes(),
             Self::Repeated(recorded) => recorded.data_bytes(),
+            Self::ExtendedPut { prev, .. } => sum_bytes(prev.as_slice()),
             Self::Renewed(leases) => {
                 let scopes = leases.iter().flatten().map(|terms| terms.scope.len());
                 leases.len() * FIXED_BYTES + scopes.sum::<usize>()
@@ -105,6 +106,9 @@ impl Encode for CommandResponse {
             Self::Superseded => put_variant!(out, 17),
             Self::Repeated(recorded) => put_variant!(out, REPEATED_TAG, recorded),
             Self::OriginOpened(origin) => put_variant!(out, 19, origin),
+            Self::ExtendedPut { revision, prev, written, granted } => {
+                put_variant!(out, 20, revision, prev, written, granted);
+            }
         }
     }
 
@@ -151,6 +155,10 @@ fn decode_variant(
         16 => CommandResponse::Postponed,
         17 => CommandResponse::Superseded,
         19 => CommandResponse::OriginOpened(field(from)?),
+        20 => {
+            let ((revision, prev), (written, granted)) = field(from)?;
+            CommandResponse::ExtendedPut { revision, prev, written, granted }
+        }
         _ => return Err(Malformed { what }),
     })
 }

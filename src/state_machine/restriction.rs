@@ -89,6 +89,11 @@ impl Restriction {
         }
     }
 
+    /// Returns the owner of the leases that the command grants. It is empty for a member.
+    pub(super) fn client_name(&self) -> &[u8] {
+        self.client.as_ref().map_or(&[], |it| &it.name)
+    }
+
     /// Returns whether the lease exists for the sender of the command.
     pub(super) fn sees(&self, lease: &Lease) -> bool {
         self.client.as_ref().is_none_or(|it| it.owns_all_leases || lease.is_owned_by(&it.name))

@@ -160,6 +160,7 @@ impl WatchScriptRunner {
             filter: EventFilter {
                 no_puts: matches!(no, Some("puts" | "all")),
                 no_deletes: matches!(no, Some("deletes" | "all")),
+                no_reserved: false,
             },
             include_prev,
             progress_interval: millis.map(Duration::from_millis),

@@ -53,6 +53,14 @@ fn a_write_is_applied_once_and_has_its_response_after_a_failover() {
     let (got, deleted) = (done.get(0).unwrap().clone(), done.delete(1).unwrap());
     assert_eq!((got.kv.unwrap().version(), deleted.prev_kvs[0].value()), (2, &b"two"[..]));
 
+    // KV-40, KV-41: the repeat has the first response, although the key exists by then.
+    let new = || client.put("new", "1").ttl(std::time::Duration::from_secs(60));
+    let put = lose_response(&cluster, &connector, new().if_absent()).unwrap();
+    assert!(put.written);
+    assert_eq!(client.leases().wait().unwrap().leases, [put.lease.unwrap()]);
+    let put = lose_response(&cluster, &connector, new().prev_value()).unwrap();
+    assert_eq!((put.written, put.prev_kv.unwrap().value()), (true, &b"1"[..]));
+
     let queue = client.queue("q");
     lose_response(&cluster, &connector, queue.enqueue("a")).unwrap();
     assert_eq!(queue.dequeue().wait().unwrap().value, "a");

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use quorate::{Compare, KeyRange, Op};
+use quorate::{Access, Compare, KeyRange, LeaseId, Op, Order, Store};
 
+use super::cluster::{ClusterChecks, TIMEOUT};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -12,6 +13,13 @@ test_both! {
     a_list_mixes_puts_typed_puts_and_enqueues,
     a_transaction_takes_a_list_of_conditions,
     an_ack_takes_conditions_and_several_operations,
+    a_put_with_a_ttl_expires,
+    a_put_if_absent_writes_once_and_leaves_no_lease,
+    a_put_if_absent_is_an_operation_of_transactions,
+    options_that_contradict_a_ttl_or_if_absent_are_refused,
+    a_put_with_options_needs_its_access_and_its_fence,
+    a_typed_watcher_decodes_each_event,
+    typed_reads_skip_reserved_keys,
 }
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -75,5 +83,169 @@ async fn an_ack_takes_conditions_and_several_operations(via: Via) -> anyhow::Res
         assert_eq!((done.succeeded(), results().await?.count), (holds, written));
     }
     assert_eq!(jobs.len().await?, 0);
+    Ok(())
+}
+
+/// KV-41
+async fn a_put_with_a_ttl_expires(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let seen = store.scoped("seen/");
+    let mut deletions = seen.watch(..).no_puts().start()?;
+    let put = seen.put("long", "1").ttl(MINUTE).await?;
+    let lease = put.lease.unwrap();
+    assert!(put.written);
+    let found = seen.time_to_live(lease).keys().await?;
+    assert_eq!((found.granted, found.keys), (Some(MINUTE), vec!["long".into()]));
+    let outside = store.put("outside", "1").lease(lease).await.unwrap_err();
+    assert!(outside.is_lease_not_found(), "the lease has the scope of the put: {outside}");
+
+    let started = std::time::Instant::now();
+    seen.typed::<u32>().put("short", &1).ttl(Duration::ZERO).await?;
+    let batch = tokio::time::timeout(TIMEOUT, deletions.next()).await?.unwrap()?;
+    let lived = started.elapsed();
+    assert_eq!(batch.events()[0].key(), b"short");
+    assert!(lived >= store.grant(Duration::ZERO).await?.ttl, "the minimum applies: {lived:?}");
+    Ok(())
+}
+
+/// KV-40, KV-41
+async fn a_put_if_absent_writes_once_and_leaves_no_lease(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let first = store.put("k", "first").if_absent().ttl(MINUTE).await?;
+    let second = store.put("k", "second").if_absent().ttl(MINUTE).prev_value().await?;
+    assert_eq!((first.written, second.written, second.lease), (true, false, None));
+    assert_eq!(second.header.revision, first.header.revision);
+    let kept = second.prev_kv.unwrap();
+    assert_eq!((kept.value(), Some(kept.lease())), (&b"first"[..], first.lease));
+    assert_eq!(store.leases().await?.leases, [kept.lease()]);
+
+    store.delete("k").await?;
+    let again = store.put("k", "third").if_absent().await?;
+    assert_eq!((again.written, again.lease), (true, None));
+    let ignored = store.put("k", "fourth").if_absent().await?;
+    assert_eq!((ignored.written, ignored.prev_kv), (false, None));
+    assert_eq!(store.get("k").await?.kv.unwrap().value(), b"third");
+    let missing = store.put("new", "").if_absent().lease(LeaseId::new(7)).await.unwrap_err();
+    assert!(missing.is_lease_not_found(), "{missing}");
+    Ok(())
+}
+
+/// KV-40
+async fn a_put_if_absent_is_an_operation_of_transactions(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let sizes = store.scoped("sizes/").typed::<u32>();
+    sizes.put("door", &90).await?;
+    let door = sizes.put("door", &80).if_absent().prev_value();
+    let done = store.txn().then((door, Op::put("color", "green").if_absent())).await?;
+    let (door, color) = (done.put(0)?, done.put(1)?);
+    assert_eq!((done.succeeded(), door.written, color.written), (true, false, true));
+    assert_eq!(door.prev_kv.as_ref().unwrap().key(), b"door");
+    assert_eq!(sizes.get("door").await?.unwrap().value, 90);
+    assert!(store.get("color").await?.kv.is_some());
+    Ok(())
+}
+
+/// KV-41, KV-42
+async fn options_that_contradict_a_ttl_or_if_absent_are_refused(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let put = || store.put("k", "");
+    let errors = [
+        put().ttl(MINUTE).lease(LeaseId::new(7)).await.unwrap_err(),
+        put().ttl(MINUTE).ignore_lease().await.unwrap_err(),
+        put().if_absent().ignore_value().await.unwrap_err(),
+        put().ttl(Duration::MAX).await.unwrap_err(),
+        store.txn().then(put().if_absent().ignore_value()).await.unwrap_err(),
+        store.txn().then(put().ttl(MINUTE)).await.unwrap_err(),
+    ];
+    assert!(errors.iter().all(quorate::Error::is_invalid), "{errors:?}");
+    assert!(store.leases().await?.leases.is_empty());
+    Ok(())
+}
+
+/// KV-40, KV-41
+async fn a_put_with_options_needs_its_access_and_its_fence(via: Via) -> anyhow::Result<()> {
+    let (cluster, store) = via.open_single();
+    let access = || Access::none().write(KeyRange::prefix("own/"));
+    let restricted = |name| match via {
+        Via::Node => store.restricted(access()),
+        Via::Client => cluster.connect(&[0], name, access()),
+    };
+    let writer = restricted("writer");
+    let lease = writer.put("own/k", "1").ttl(MINUTE).await?.lease.unwrap();
+    writer.keep_alive(lease).await?;
+    if via == Via::Client {
+        assert!(restricted("other").keep_alive(lease).await.unwrap_err().is_lease_not_found());
+    }
+    assert!(writer.put("k", "1").ttl(MINUTE).await.unwrap_err().is_permission_denied());
+    assert!(writer.put("own/k", "2").if_absent().await.unwrap_err().is_permission_denied());
+
+    let session = store.session(MINUTE).await?;
+    let guard = store.lock("l").acquire(&session).await?;
+    let fenced = guard.store().clone();
+    guard.release().await?;
+    assert!(fenced.put("k", "1").ttl(MINUTE).await.unwrap_err().is_lost());
+    assert_eq!(store.leases().await?.leases.len(), 2, "those of the writer and of the session");
+    Ok(())
+}
+
+/// HLP-20
+async fn a_typed_watcher_decodes_each_event(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let ports = store.typed::<u16>();
+    let mut watcher = ports.watch(..).prev_values().start()?;
+    store.txn().then((Op::put("bad", "no number"), ports.put("web", &80))).await?;
+    ports.delete("web").await?;
+
+    let mut changes = Vec::new();
+    while changes.len() < 3 {
+        for event in watcher.next().await.unwrap()? {
+            let value = event.value().map_err(|error| error.is_undecodable());
+            changes.push((event.kv().key_str()?.to_owned(), value, event.prev_value()?));
+        }
+    }
+    let expected =
+        [("bad", Err(true), None), ("web", Ok(Some(80)), None), ("web", Ok(None), Some(80))];
+    assert_eq!(changes, expected.map(|(key, value, prev)| (key.to_owned(), value, prev)));
+
+    ports.put("mail", &25).await?;
+    let listed = ports.watch(..).list().await?.kvs;
+    assert!(matches!(&listed[..], [Err(_), Ok(mail)] if mail.value == 25), "{listed:?}");
+    Ok(())
+}
+
+/// Writes a reserved key of the whole store, and one of the scope `b/`.
+async fn put_reserved_keys(store: &Store) -> quorate::Result<()> {
+    let keys = [&b"\xffquorate/lock/l/1"[..], b"b/\xffquorate/lock/l/1"];
+    store.txn().then(keys.map(|key| Op::put(key, "no number"))).await.map(drop)
+}
+
+/// HLP-20
+async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let sizes = store.typed::<u32>();
+    store.txn().then([sizes.put("a", &1), sizes.put("c", &3)]).await?;
+    put_reserved_keys(&store).await?;
+    let reserved = store.range(..).await?.into_iter().map(|kv| kv.is_reserved());
+    assert_eq!(Vec::from_iter(reserved), [false, true, false, true]);
+
+    let page = |order, limit| sizes.range(..).order(order).limit(limit);
+    let (all, last) = (page(Order::Ascending, 2).await?, page(Order::Descending, 1).await?);
+    assert_eq!((all.kvs[1].value, all.more, all.count), (3, false, 2));
+    assert_eq!((last.kvs[0].value, last.more, last.count), (3, true, 4));
+    assert_eq!(sizes.range(..).count_only().await?.count, 2);
+    assert_eq!(store.txn().then(sizes.range(..)).await?.range(0)?.kvs.len(), 2);
+    let read = store.transact(async |tx| tx.typed::<u32>().range(..).await);
+    assert_eq!(read.await?.value.len(), 2);
+    let inside = sizes.range(KeyRange::prefix(&b"\xffquorate/"[..])).await.unwrap_err();
+    assert!(inside.is_undecodable(), "{inside}");
+
+    let (cache, mut listing) = (sizes.cache(..).await?, sizes.watch(..).list().await?);
+    assert_eq!((cache.range(..)?.len(), listing.kvs.len()), (2, 2));
+    put_reserved_keys(&store).await?;
+    let written = sizes.put("d", &4).await?.header.revision;
+    let events = listing.watcher.next().await.unwrap()?.events();
+    assert_eq!((events.len(), events[0].value()?), (1, Some(4)));
+    via.wait_for_cache(&cache, written).await;
+    assert_eq!((cache.range(..)?.len(), cache.len()?), (3, 3));
     Ok(())
 }

@@ -72,9 +72,9 @@ pub(crate) struct CacheQuery {
 }
 
 impl CacheQuery {
-    pub(crate) fn new(store: &Store, range: KeyRange) -> Self {
-        let list = ListQuery::new(Watch::new(store, range.clone()));
-        Self { range, list }
+    /// Creates the query for a cache that follows `watch`, a watch of `range`.
+    pub(crate) fn new(watch: Watch, range: KeyRange) -> Self {
+        Self { range, list: ListQuery::new(watch) }
     }
 
     fn fill(&self, store: &Store, listing: Steps<Listing>) -> Steps<Cache> {

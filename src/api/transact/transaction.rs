@@ -11,6 +11,7 @@ use super::Isolation;
 use crate::api::Enqueue;
 use crate::api::Store;
 use crate::api::call::BuiltRequest;
+use crate::api::read::RangeRead;
 use crate::api::txn::{Op, TxnRequest, mismatch_error};
 use crate::backend::Freshness;
 use crate::error::{Error, Result};
@@ -123,8 +124,16 @@ impl Transaction {
     ///
     /// The errors of [`Get`](crate::kv::Get).
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Bytes)>> {
-        let range = range.into();
-        let request = self.store.range(range.clone()).at(self.revision).serializable();
+        self.read_range(range.into(), |request| request).await
+    }
+
+    /// Like [`range`](Self::range). `prepare` sets further options of the read.
+    pub(in crate::api) async fn read_range(
+        &mut self,
+        range: KeyRange,
+        prepare: fn(RangeRead) -> RangeRead,
+    ) -> Result<Vec<(Bytes, Bytes)>> {
+        let request = prepare(self.store.range(range.clone())).at(self.revision).serializable();
         let range = self.store.scope().full_range(range)?;
         let mut result = BTreeMap::new();
         for kv in self.read(request).await?.kvs {

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use super::TxnOp;
-use crate::api::Store;
+use super::{Compare, TxnOp};
 use crate::api::call::{Method, MethodCall};
 use crate::api::read::GetQuery;
+use crate::api::{Scope, Store};
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{IntoBytes, KeyRange, Order, Query, SortBy};
-use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand};
+use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
 
 /// An operation of a [`Txn`](crate::txn::Txn).
 ///
@@ -44,7 +44,7 @@ pub struct Op {
 /// What an operation does. Its keys lack the prefix of the scope, except in `Command`.
 #[derive(Clone, Debug)]
 pub(in crate::api) enum OpKind {
-    Put(PutCommand),
+    Put(PutOp),
     Get(GetQuery),
     Range(Query),
     Delete(DeleteCommand),
@@ -52,6 +52,27 @@ pub(in crate::api) enum OpKind {
     Command(OpCommand),
     /// The transaction fails with this error, and is not submitted.
     Failed(Arc<Error>),
+}
+
+#[derive(Clone, Debug)]
+pub(in crate::api) struct PutOp {
+    pub(in crate::api) put: PutCommand,
+    pub(in crate::api) if_absent: bool,
+}
+
+impl PutOp {
+    /// Returns a put, or for `if_absent` a nested transaction with that condition.
+    fn to_command(&self, scope: &Scope) -> Result<OpCommand> {
+        let put = PutCommand { key: scope.full_key(self.put.key.clone())?, ..self.put.clone() };
+        if !self.if_absent {
+            return Ok(OpCommand::Put(put));
+        }
+        put.check_keeps_nothing()?;
+        let compares = vec![Compare::absent(&self.put.key).to_command(scope)?];
+        let read = put.prev.then(|| OpCommand::Range(Query::new(KeyRange::key(&put.key))));
+        let (success, failure) = (vec![OpCommand::Put(put)], Vec::from_iter(read));
+        Ok(OpCommand::Txn(TxnCommand { compares, success, failure }))
+    }
 }
 
 impl OpKind {
@@ -63,7 +84,8 @@ impl OpKind {
 impl Op {
     /// Writes `value` under `key`, like [`Store::put`].
     pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> Self {
-        Self::new(OpKind::Put(PutCommand::new(key.into_bytes(), value.into_bytes())))
+        let put = PutCommand::new(key.into_bytes(), value.into_bytes());
+        Self::new(OpKind::Put(PutOp { put, if_absent: false }))
     }
 
     /// Reads `key`, like [`Store::get`].
@@ -138,9 +160,7 @@ impl Op {
         self.store.iter().try_for_each(|store| check_handle(store, txn_store))?;
         let scope = self.store.as_ref().unwrap_or(txn_store).scope();
         Ok(match &self.kind {
-            OpKind::Put(put) => {
-                OpCommand::Put(PutCommand { key: scope.full_key(put.key.clone())?, ..put.clone() })
-            }
+            OpKind::Put(put) => put.to_command(scope)?,
             OpKind::Get(GetQuery { key, at }) => {
                 let range = KeyRange::key(scope.full_key(key.clone())?);
                 OpCommand::Range(Query { at: *at, ..Query::new(range) })
@@ -201,11 +221,12 @@ macro_rules! impl_op_options {
 }
 
 impl_op_options! {
-    Put, "a put", Put(put):
-    prev_value() => put.prev = true;
-    lease(lease: LeaseId) => put.lease = lease;
-    ignore_value() => put.ignore_value = true;
-    ignore_lease() => put.ignore_lease = true;
+    Put, "a put", Put(op):
+    if_absent() => op.if_absent = true;
+    prev_value() => op.put.prev = true;
+    lease(lease: LeaseId) => op.put.lease = lease;
+    ignore_value() => op.put.ignore_value = true;
+    ignore_lease() => op.put.ignore_lease = true;
 }
 
 impl_op_options! {

@@ -107,6 +107,15 @@ impl OpResponse {
             (OpKind::Put(_) | OpKind::Command(_), OpCommandResponse::Put { revision, prev }) => {
                 Self::Put(PutResponse::new(store, revision, prev))
             }
+            // A put with `if_absent` is a nested transaction, which reads the key if it exists.
+            (OpKind::Put(_), OpCommandResponse::Txn(mut nested)) => {
+                let prev = match nested.responses.pop() {
+                    Some(OpCommandResponse::Range { mut page, .. }) => page.kvs.pop(),
+                    _ => None,
+                };
+                let put = PutResponse::new(store, nested.revision, prev);
+                Self::Put(PutResponse { written: nested.succeeded, ..put })
+            }
             (OpKind::Get(_), OpCommandResponse::Range { revision, page }) => {
                 let RangeResponse { header, mut kvs, .. } = range_response(store, revision, page);
                 Self::Get(GetResponse { header, kv: kvs.pop() })

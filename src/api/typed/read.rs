@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::api::{CacheBuilder, Get, Op, RangeRead};
+use crate::api::{CacheBuilder, Get, ListAndWatch, Op, RangeRead};
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::{Order, SortBy};
@@ -14,7 +14,8 @@ use crate::mvcc::{Order, SortBy};
 /// A read that decodes the values in its response. It has the options of the untyped read.
 ///
 /// Created by [`TypedStore::get`](crate::typed::TypedStore::get),
-/// [`range`](crate::typed::TypedStore::range) and [`cache`](crate::typed::TypedStore::cache).
+/// [`range`](crate::typed::TypedStore::range), [`cache`](crate::typed::TypedStore::cache) and
+/// [`TypedWatch::list`](crate::typed::TypedWatch::list).
 ///
 /// A get or a range can also be an [`Op`] of a transaction. Its response is then that of the
 /// untyped read: pass its keys to [`TypedStore::decode`](crate::typed::TypedStore::decode).
@@ -90,7 +91,7 @@ macro_rules! impl_typed_read {
     )+};
 }
 
-impl_typed_read!(Get, RangeRead, CacheBuilder);
+impl_typed_read!(Get, RangeRead, CacheBuilder, ListAndWatch);
 
 impl<V> TypedRead<Get, V> {
     forward_options!(Get: at(revision: Revision));

@@ -113,7 +113,7 @@ impl ReadQuery for ListQuery {
         let ChunkPage { revision, mut kvs, mut more } = ChunkPage::from_response(response)?;
         // The member keeps the later changes for the watcher while the other chunks are read.
         watcher.continue_after(RangePage { revision, kvs: Vec::new(), more, count: 0 });
-        let (store, first) = (store.clone(), self.first_chunk());
+        let (store, first, filter) = (store.clone(), self.first_chunk(), self.watch.spec.filter);
         Ok(Steps::of(async move {
             while more {
                 let after = kvs.last().map(|kv| Bytes::copy_from_slice(kv.key()));
@@ -125,6 +125,7 @@ impl ReadQuery for ListQuery {
                 more = page.more && !page.kvs.is_empty();
                 kvs.extend(page.kvs);
             }
+            kvs.retain(|kv| !filter.skips_key(&first.range, kv.key()));
             let (header, kvs) = (Header::new(&store, revision), store.scope().strip_kvs(kvs));
             Ok(Listing { header, kvs, watcher })
         }))

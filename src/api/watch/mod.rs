@@ -139,6 +139,13 @@ impl Watch {
         self
     }
 
+    /// Leaves out reserved keys, in the events and in the listing.
+    #[cfg(feature = "serde")]
+    pub(super) fn skip_reserved(mut self) -> Self {
+        self.spec.filter.no_reserved = true;
+        self
+    }
+
     /// Requests a progress notification after each interval without events.
     ///
     /// A progress notification is a batch without events. The interval is approximate. It is

@@ -162,8 +162,8 @@ impl<P: Pull> FusedIterator for WatchIter<P> {}
 
 /// Implements the stream and the blocking iterator of a type with [`Pull`].
 macro_rules! impl_stream {
-    ($source:ident) => {
-        impl ::futures_core::stream::Stream for $source {
+    ($source:ident $(<$param:ident>)?) => {
+        impl $(<$param>)? ::futures_core::stream::Stream for $source $(<$param>)? {
             type Item = ::std::result::Result<<Self as Pull>::Item, WatchEnd>;
 
             fn poll_next(
@@ -174,13 +174,13 @@ macro_rules! impl_stream {
             }
         }
 
-        impl ::futures_core::stream::FusedStream for $source {
+        impl $(<$param>)? ::futures_core::stream::FusedStream for $source $(<$param>)? {
             fn is_terminated(&self) -> bool {
                 self.end_state.is_reported
             }
         }
 
-        impl IntoIterator for $source {
+        impl $(<$param>)? IntoIterator for $source $(<$param>)? {
             type Item = ::std::result::Result<<Self as Pull>::Item, WatchEnd>;
             type IntoIter = WatchIter<Self>;
 

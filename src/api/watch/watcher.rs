@@ -58,7 +58,7 @@ pub struct Watcher {
     store: Store,
     id: WatchId,
     cursor: Box<dyn EventCursor>,
-    end_state: WatchEndState,
+    pub(in crate::api) end_state: WatchEndState,
     /// The pending request of [`poll_relist`](Self::poll_relist).
     relisting: Option<StepsLeft<Listing>>,
 }
@@ -134,7 +134,8 @@ impl Watcher {
 
     /// Returns the query for the keys of the range at the current revision.
     pub(crate) fn list_query(&self) -> Query {
-        Query::new(self.cursor.spec().range)
+        let spec = self.cursor.spec();
+        Query { skips_reserved: spec.filter.no_reserved, ..Query::new(spec.range) }
     }
 
     /// Makes the watcher continue after the result of its `list_query`, and returns the keys.

@@ -39,10 +39,8 @@ impl ServedClient {
             Command::Take(take) => {
                 _reservation = self.server.reservations.take(self.number, &take.queue);
             }
-            Command::Grant { ttl, .. } => {
-                let min_ttl = self.store.limits().min_ttl.as_millis();
-                *ttl = (*ttl).max(u64::try_from(min_ttl).unwrap_or(*ttl));
-            }
+            Command::Grant { ttl, .. } => self.raise_ttl(ttl),
+            Command::ExtendedPut(put) if put.ttl > 0 => self.raise_ttl(&mut put.ttl),
             _ => {}
         }
         let payload = encode_relayed(&self.store, &command, restriction)?;
@@ -71,6 +69,12 @@ impl ServedClient {
         };
         self.store.check_response_size(|| response.data_bytes()).map_err(response_lost)?;
         Ok(response)
+    }
+
+    /// Raises a TTL in milliseconds to the minimum of this member.
+    fn raise_ttl(&self, ttl: &mut u64) {
+        let min_ttl = self.store.limits().min_ttl.as_millis();
+        *ttl = (*ttl).max(u64::try_from(min_ttl).unwrap_or(*ttl));
     }
 }
 

@@ -138,7 +138,12 @@ fn samples() -> Vec<Command> {
         Command::SetAttributes([].into()),
         Command::SetAttributes([(scope(), Some(scope())), ("other".into(), None)].into()),
     ];
-    [others, txn_samples(), queue_samples(), member_samples()].concat()
+    let extended = |ttl, if_absent| {
+        let put = PutCommand::new("a/key".into(), "value".into());
+        Command::ExtendedPut(Box::new(ExtendedPutCommand { ttl, scope: scope(), if_absent, put }))
+    };
+    let extended = vec![extended(0, true), extended(128, false), extended(MAX_TTL_MS, true)];
+    [others, txn_samples(), queue_samples(), member_samples(), extended].concat()
 }
 
 fn member_samples() -> Vec<Command> {
@@ -285,7 +290,8 @@ fn an_invalid_ttl_is_rejected() {
 #[test]
 fn an_encoded_command_shows_whether_it_starts_a_lease_ttl() {
     for command in samples() {
-        let begins = matches!(command, Command::Grant { .. } | Command::Renew { .. });
+        let begins = matches!(command, Command::Grant { .. } | Command::Renew { .. })
+            || matches!(&command, Command::ExtendedPut(put) if put.ttl > 0);
         assert_eq!(command.starts_lease_ttl(), begins, "{command:?}");
         assert_eq!(Command::encoded_starts_lease_ttl(&payload(&command)), begins, "{command:?}");
         let renews = matches!(command, Command::Renew { .. });

@@ -123,6 +123,8 @@ fn recorded_responses_match_their_fixture() {
         RecordedResponse::MemberChanged(NodeId::new(23)),
         RecordedResponse::AttributeSet { existed: true },
         RecordedResponse::OriginOpened(index),
+        RecordedResponse::ExtendedPut { revision, granted: lease },
+        RecordedResponse::KeyExisted { revision },
     ];
     assert_fixture("recorded-responses", responses.iter().map(encoded));
 }

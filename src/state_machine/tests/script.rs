@@ -427,6 +427,7 @@ fn format_response(response: &CommandResponse) -> String {
         },
         CommandResponse::Compacted { revision } => format!("compacted, revision {revision}"),
         CommandResponse::AttributeSet { existed } => format!("set attribute, existed: {existed}"),
+        CommandResponse::ExtendedPut { .. } => format!("{response:?}"),
         CommandResponse::Announced => "announced".to_owned(),
         CommandResponse::MemberChanged(id) => format!("changed member {id}"),
         CommandResponse::Granted { lease, ttl, .. } => format!("granted {lease} for {ttl}"),

@@ -29,12 +29,14 @@
 
 mod check;
 mod decide;
+mod extended_put;
 mod read;
 mod run;
 mod stub_values;
 #[cfg(test)]
 mod tests;
 
+pub use self::extended_put::ExtendedPutCommand;
 pub use self::read::RangeReads;
 pub(super) use self::run::{DeleteProgress, TxnRun};
 pub(super) use self::stub_values::StubValues;

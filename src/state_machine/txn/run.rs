@@ -17,7 +17,11 @@ type LeaseCheck<'a> = &'a dyn Fn(&[u8], LeaseId) -> Result<(), Rejection>;
 
 impl PutCommand {
     /// Checks everything that can fail, on the state before the transaction.
-    fn validate(&self, view: &MvccView<'_>, check_lease: LeaseCheck<'_>) -> Result<(), Rejection> {
+    pub(super) fn validate(
+        &self,
+        view: &MvccView<'_>,
+        check_lease: LeaseCheck<'_>,
+    ) -> Result<(), Rejection> {
         check_lease(&self.key, self.lease)?;
         if !(self.ignore_value || self.ignore_lease) {
             return Ok(());

@@ -16,11 +16,11 @@ use super::members::{VOTERS, genesis};
 use super::store::{NESTED, RevisionWindow, StepDecoder};
 use quorate::internals::{
     Announcement, BootId, COMMAND_HEADER_BYTES, ClaimTag, ClientStamp, Command, ConfState,
-    EnqueueCommand, Entry, EntryKind, InviteCommand, MAX_CHANGES, MAX_TTL_MS, MachineLimits,
-    MemberChange, MemberRejection, Origin, RangeSet, Restriction, StateMachine, TakeCommand,
-    UnclaimCommand, decode_proposal, decode_request, set_origin,
+    EnqueueCommand, Entry, EntryKind, ExtendedPutCommand, InviteCommand, MAX_CHANGES, MAX_TTL_MS,
+    MachineLimits, MemberChange, MemberRejection, Origin, PutCommand, RangeSet, Restriction,
+    StateMachine, TakeCommand, UnclaimCommand, decode_proposal, decode_request, set_origin,
 };
-use quorate::{FormatRange, Incarnation, Index, NodeId, Revision};
+use quorate::{FormatRange, Incarnation, Index, LeaseId, NodeId, Revision};
 
 /// The maximum number of entries in a case. Each entry can add a dedup window to the snapshots.
 const MAX_ENTRIES: usize = 100;
@@ -260,6 +260,16 @@ pub(super) fn restriction(input: &mut CaseReader<'_>, step: u8, command: &Comman
     restriction
 }
 
+fn extended_put(draw: &mut StepDecoder<'_, '_>) -> Command {
+    let mut put = PutCommand { ignore_value: false, ignore_lease: false, ..draw.put() };
+    let (ttl, if_absent) = (draw.input.number().min(MAX_TTL_MS), draw.input.flag());
+    if ttl > 0 {
+        put.lease = LeaseId::new(0);
+    }
+    let scope = put.key.slice(..draw.input.below(put.key.len()));
+    Command::ExtendedPut(Box::new(ExtendedPutCommand { ttl, scope, if_absent, put }))
+}
+
 /// Returns a command of the kind in the lower bits of `step`.
 pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
     let mut draw = StepDecoder { input, window: REVISION_WINDOW };
@@ -269,6 +279,7 @@ pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
     match step % KINDS {
         11 if is_variant => Command::Continue,
         15 if is_variant => Command::OpenOrigin { name: NAMES[draw.input.below(4)].into() },
+        4 if is_variant => extended_put(&mut draw),
         4 => Command::Put(draw.put()),
         5 => Command::Delete(draw.delete()),
         6 => Command::Compact { revision: Revision::new(draw.input.number()) },

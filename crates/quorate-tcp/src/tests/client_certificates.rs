@@ -162,3 +162,28 @@ fn a_client_loses_its_open_connection_with_its_authority() {
     wait_until(|| listener.connections() == 0);
     member.wait_for_event(&["WARN rejected a client", "CN=worker", "that key"]);
 }
+
+#[test]
+fn certificates_can_come_from_memory() {
+    let member = ServingMember::start();
+    member.clients.issue("worker", 2090);
+    let take = |authority: &TestAuthority, name| {
+        std::fs::read_to_string(authority.dir().join(name)).unwrap()
+    };
+    let [ca, certificate, key] = ["ca.pem", "a.pem", "a.key"].map(|it| take(&member.members, it));
+    let [clients_ca, worker, worker_key] =
+        ["ca.pem", "worker.pem", "worker.key"].map(|it| take(&member.clients, it));
+
+    let tls = Tls::from_pem(&ca, &certificate, &key).unwrap();
+    let port = tls.for_clients_from_pem(clients_ca).unwrap();
+    let listener = member.serve(port, |name| (name == "worker").then(Access::all));
+    let client = connect(seed(&listener), Tls::from_pem(&ca, worker, &worker_key).unwrap());
+    client.timeout(TIMEOUT).wait().unwrap().put("k", "v").wait().unwrap();
+
+    assert!(tls.for_clients_from_pem(&ca).is_err(), "a client could act as a member");
+    let error = Tls::from_pem(&ca, &certificate, worker_key).unwrap_err().to_string();
+    assert!(error.contains("<private key>"), "{error}");
+    let shown = format!("{tls:?}");
+    let key_as_numbers = format!("{:?}", &key.as_bytes()[..8]);
+    assert!(!shown.contains("BEGIN") && !shown.contains(key_as_numbers.trim_end_matches(']')));
+}

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use super::{Tls, TlsContext, TlsOptions};
+use super::{InMemoryFiles, Tls, TlsContext, TlsOptions};
 use crate::codec::invalid_data;
 
 /// The certificates with which a member and its clients authenticate each other.
@@ -46,6 +46,25 @@ impl Tls {
     ///   that has also signed all authorities of the members.
     /// - If the members [verify no certificates](Self::without_verification).
     pub fn for_clients(&self, authorities: impl Into<PathBuf>) -> io::Result<ClientPortTls> {
+        self.load_client_port(authorities.into(), self.0.options().in_memory.clone())
+    }
+
+    /// Like [`for_clients`](Self::for_clients), with the content of the file in the PEM format.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`for_clients`](Self::for_clients) that concern the content.
+    pub fn for_clients_from_pem(&self, authorities: impl AsRef<[u8]>) -> io::Result<ClientPortTls> {
+        let mut in_memory = self.0.options().in_memory.clone();
+        let authorities = in_memory.add("authorities of the clients", authorities.as_ref());
+        self.load_client_port(authorities, in_memory)
+    }
+
+    fn load_client_port(
+        &self,
+        authorities: PathBuf,
+        in_memory: InMemoryFiles,
+    ) -> io::Result<ClientPortTls> {
         let members = self.0.options();
         if members.authorities.is_none() {
             return Err(invalid_data(
@@ -54,7 +73,8 @@ impl Tls {
             ));
         }
         let options = TlsOptions {
-            authorities: Some(authorities.into()),
+            authorities: Some(authorities),
+            in_memory,
             identity: members.identity.clone(),
             cipher_suites: members.cipher_suites.clone(),
             ..TlsOptions::default()

@@ -167,6 +167,8 @@ impl CertificateFiles {
         self.started_reads.fetch_add(1, Ordering::SeqCst);
         let options = &self.options;
         let identities = [&options.identity, &options.client_identity];
+        let read_file =
+            |path: &Path| options.in_memory.get(path).map_or_else(|| read_file(path), Ok);
         let read_both = |(certificate, key): &(PathBuf, PathBuf)| {
             Ok([read_file(certificate)?, read_file(key)?])
         };

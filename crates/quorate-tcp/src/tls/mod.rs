@@ -31,6 +31,7 @@ use quorate::Peer;
 
 pub use self::client_port::ClientPortTls;
 pub use self::context::{PeerCertificate, TlsContext, wait_for_distrust};
+use self::options::InMemoryFiles;
 pub use self::options::{AllowedNames, MemberNameCheck, TlsOptions};
 use crate::address::hosts;
 
@@ -109,7 +110,42 @@ impl Tls {
         certificate: impl Into<PathBuf>,
         private_key: impl Into<PathBuf>,
     ) -> io::Result<Self> {
-        Self::load(Some(authorities.into()), certificate.into(), private_key.into())
+        Self::load(
+            Some(authorities.into()),
+            certificate.into(),
+            private_key.into(),
+            InMemoryFiles::default(),
+        )
+    }
+
+    /// Takes certificates and a private key in the PEM format from memory.
+    ///
+    /// The arguments are the contents of the files of [`from_pem_files`](Self::from_pem_files).
+    /// They never change: to renew a certificate without a restart, use files. Messages name them
+    /// `<authorities>`, `<certificate>` and `<private key>`.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::env::var;
+    ///
+    /// let tls = quorate_tcp::Tls::from_pem(var("TLS_CA")?, var("TLS_CERT")?, var("TLS_KEY")?)?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`from_pem_files`](Self::from_pem_files) that concern the content.
+    pub fn from_pem(
+        authorities: impl AsRef<[u8]>,
+        certificate: impl AsRef<[u8]>,
+        private_key: impl AsRef<[u8]>,
+    ) -> io::Result<Self> {
+        let mut in_memory = InMemoryFiles::default();
+        let authorities = in_memory.add("authorities", authorities.as_ref());
+        let certificate = in_memory.add("certificate", certificate.as_ref());
+        let private_key = in_memory.add("private key", private_key.as_ref());
+        Self::load(Some(authorities), certificate, private_key, in_memory)
     }
 
     /// Reads a certificate and its key for connections that are encrypted, but not authenticated.
@@ -132,18 +168,20 @@ impl Tls {
         certificate: impl Into<PathBuf>,
         private_key: impl Into<PathBuf>,
     ) -> io::Result<Self> {
-        Self::load(None, certificate.into(), private_key.into())
+        Self::load(None, certificate.into(), private_key.into(), InMemoryFiles::default())
     }
 
     fn load(
         authorities: Option<PathBuf>,
         certificate: PathBuf,
         private_key: PathBuf,
+        in_memory: InMemoryFiles,
     ) -> io::Result<Self> {
         let mut options = TlsOptions {
             authorities,
             identity: Some((certificate, private_key)),
             shares_authorities: true,
+            in_memory,
             ..TlsOptions::default()
         };
         options.cipher_suites.retain(|suite| suite.tls13().is_some());

@@ -1,6 +1,8 @@
 //! The options of a [`TlsContext`](super::TlsContext): its certificates, and those that it accepts.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
 
 use tokio_rustls::rustls::SupportedCipherSuite;
 use tokio_rustls::rustls::crypto::aws_lc_rs::DEFAULT_CIPHER_SUITES;
@@ -29,6 +31,8 @@ pub struct TlsOptions {
     pub cipher_suites: Vec<SupportedCipherSuite>,
     /// The application protocols for ALPN.
     pub protocols: Vec<Vec<u8>>,
+    /// The content of those paths above that are no files.
+    pub in_memory: InMemoryFiles,
 }
 
 impl Default for TlsOptions {
@@ -43,7 +47,32 @@ impl Default for TlsOptions {
             member_check: MemberNameCheck::Always,
             cipher_suites: DEFAULT_CIPHER_SUITES.to_vec(),
             protocols: Vec::new(),
+            in_memory: InMemoryFiles::default(),
         }
+    }
+}
+
+/// Content that the application has passed instead of files, by the names that messages use.
+#[derive(Clone, Default)]
+pub struct InMemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
+
+impl InMemoryFiles {
+    /// Adds content, and returns the path that stands for it.
+    pub(super) fn add(&mut self, name: &str, content: &[u8]) -> PathBuf {
+        let path = PathBuf::from(format!("<{name}>"));
+        self.0.insert(path.clone(), content.to_vec());
+        path
+    }
+
+    pub(super) fn get(&self, path: &Path) -> Option<Vec<u8>> {
+        self.0.get(path).cloned()
+    }
+}
+
+/// Omits the content, which includes private keys.
+impl fmt::Debug for InMemoryFiles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
     }
 }
 

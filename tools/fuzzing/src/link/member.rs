@@ -216,7 +216,11 @@ impl ForgedClient {
             10 => {
                 let (id, from, bits) =
                     (input.number(), Revision::new(input.number()), input.byte());
-                let filter = EventFilter { no_puts: bits & 1 != 0, no_deletes: bits & 2 != 0 };
+                let filter = EventFilter {
+                    no_puts: bits & 1 != 0,
+                    no_deletes: bits & 2 != 0,
+                    no_reserved: bits & 8 != 0,
+                };
                 let range = StepDecoder { input, window: REVISION_WINDOW }.range();
                 ClientFrame::Watch { id, range, from, filter, include_prev: bits & 4 != 0 }
             }

@@ -82,7 +82,7 @@ fn the_frames_of_a_client_match_their_fixture() {
         id: 1,
         range: KeyRange::prefix("a/"),
         from: REVISION,
-        filter: EventFilter { no_puts, no_deletes },
+        filter: EventFilter { no_puts, no_deletes, no_reserved: no_puts },
         include_prev: false,
     };
     let lookup = |lookup| ClientFrame::Lookup { id: 1, timeout: TIMEOUT, lookup };
@@ -216,6 +216,12 @@ fn command_responses() -> Vec<CommandResponse> {
         CommandResponse::Superseded,
         CommandResponse::Repeated(Box::new(CommandResponse::Announced)),
         CommandResponse::OriginOpened(INDEX),
+        CommandResponse::ExtendedPut {
+            revision,
+            prev: Some(kv()),
+            written: true,
+            granted: Some(LEASE),
+        },
     ];
     responses.extend(rejections().into_iter().map(CommandResponse::Rejected));
     responses

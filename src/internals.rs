@@ -52,8 +52,8 @@ pub use crate::state_machine::queue::{
     JobRecord, NewJob, RetryPolicy, generated_id,
 };
 pub use crate::state_machine::txn::{
-    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
-    PutCommand, TxnCommand, TxnCommandResponse,
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, OpCommand,
+    OpCommandResponse, PutCommand, TxnCommand, TxnCommandResponse,
 };
 pub use crate::state_machine::{
     Announcement, Candidacy, Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member,

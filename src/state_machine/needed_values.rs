@@ -162,6 +162,7 @@ impl KeyValues for CommandResponse {
             Self::Claimed { job: Some(job), .. } => visit(&mut job.value),
             Self::Deleted { prev, .. } => prev.for_each_kv(visit),
             Self::Txn(txn) => txn.for_each_kv(visit),
+            Self::ExtendedPut { prev, .. } => prev.for_each_kv(visit),
             // A recorded response has no keys, and neither have the other kinds.
             _ => {}
         }

@@ -32,6 +32,7 @@ impl CommandResponse {
             Self::Deleted { prev, .. } => sum_bytes(prev),
             Self::Txn(txn) => txn.data_bytes(),
             Self::Repeated(recorded) => recorded.data_bytes(),
+            Self::ExtendedPut { prev, .. } => sum_bytes(prev.as_slice()),
             Self::Renewed(leases) => {
                 let scopes = leases.iter().flatten().map(|terms| terms.scope.len());
                 leases.len() * FIXED_BYTES + scopes.sum::<usize>()
@@ -108,7 +109,10 @@ impl Encode for CommandResponse {
             Self::Superseded => put_variant!(out, 17),
             Self::Repeated(recorded) => put_variant!(out, REPEATED_TAG, recorded),
             Self::OriginOpened(origin) => put_variant!(out, 19, origin),
-            Self::Job(outcome) => put_variant!(out, 30, outcome),
+            Self::ExtendedPut { revision, prev, written, granted } => {
+                put_variant!(out, 20, revision, prev, written, granted);
+            }
+            Self::Job(outcome) => put_variant!(out, 21, outcome),
         }
     }
 
@@ -155,7 +159,11 @@ fn decode_variant(
         16 => CommandResponse::Postponed,
         17 => CommandResponse::Superseded,
         19 => CommandResponse::OriginOpened(field(from)?),
-        30 => CommandResponse::Job(field(from)?),
+        20 => {
+            let ((revision, prev), (written, granted)) = field(from)?;
+            CommandResponse::ExtendedPut { revision, prev, written, granted }
+        }
+        21 => CommandResponse::Job(field(from)?),
         _ => return Err(Malformed { what }),
     })
 }

@@ -203,9 +203,7 @@ impl<T: ?Sized> Queue<T> {
 
 /// Proposes a change. Returns whether it has changed anything.
 async fn change_jobs(context: &CallContext, queue: Bytes, change: JobChange) -> Result<bool> {
-    let command = JobCommand { queue, change };
-    command.check()?;
-    match context.write(&Command::Job(command)).await? {
+    match context.write(&Command::Job(JobCommand { queue, change })).await? {
         CommandResponse::Job(outcome) => Ok(outcome.has_changed),
         other => Err(write_error("change of a job", other)),
     }

@@ -36,10 +36,8 @@ impl ServedClient {
         let mut max_keys = usize::MAX;
         match &mut command {
             Command::Txn(txn) => max_keys = limit_pages(txn),
-            Command::Grant { ttl, .. } => {
-                let min_ttl = self.store.limits().min_ttl.as_millis();
-                *ttl = (*ttl).max(u64::try_from(min_ttl).unwrap_or(*ttl));
-            }
+            Command::Grant { ttl, .. } => self.raise_ttl(ttl),
+            Command::ExtendedPut(put) if put.ttl > 0 => self.raise_ttl(&mut put.ttl),
             _ => {}
         }
         let payload = encode_relayed(&self.store, &command, restriction)?;
@@ -68,6 +66,12 @@ impl ServedClient {
         };
         self.store.check_response_size(|| response.data_bytes()).map_err(response_lost)?;
         Ok(response)
+    }
+
+    /// Raises a TTL in milliseconds to the minimum of this member.
+    fn raise_ttl(&self, ttl: &mut u64) {
+        let min_ttl = self.store.limits().min_ttl.as_millis();
+        *ttl = (*ttl).max(u64::try_from(min_ttl).unwrap_or(*ttl));
     }
 }
 

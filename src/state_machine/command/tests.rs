@@ -150,7 +150,12 @@ fn samples() -> Vec<Command> {
         Command::SetAttributes([].into()),
         Command::SetAttributes([(scope(), Some(scope())), ("other".into(), None)].into()),
     ];
-    [others, txn_samples(), queue_samples(), member_samples()].concat()
+    let extended = |ttl, if_absent| {
+        let put = PutCommand::new("a/key".into(), "value".into());
+        Command::ExtendedPut(Box::new(ExtendedPutCommand { ttl, scope: scope(), if_absent, put }))
+    };
+    let extended = vec![extended(0, true), extended(128, false), extended(MAX_TTL_MS, true)];
+    [others, txn_samples(), queue_samples(), member_samples(), extended].concat()
 }
 
 fn member_samples() -> Vec<Command> {
@@ -301,6 +306,7 @@ fn an_encoded_command_shows_whether_it_reads_the_clock() {
     let nested = Command::Txn(nest(OpCommand::Txn(nest(OpCommand::Job(job)))));
     for command in samples().into_iter().chain([nested.clone()]) {
         let begins = command == nested
+            || matches!(&command, Command::ExtendedPut(put) if put.ttl > 0)
             || matches!(
                 command,
                 Command::Grant { .. } | Command::Renew { .. } | Command::Job(_) | Command::Claim(_)

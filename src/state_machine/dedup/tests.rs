@@ -124,6 +124,8 @@ fn recorded_responses_match_their_fixture() {
         RecordedResponse::AttributeSet { existed: true },
         RecordedResponse::OriginOpened(index),
         RecordedResponse::Job(JobOutcome { revision, position: 1, has_changed: true }),
+        RecordedResponse::ExtendedPut { revision, granted: lease },
+        RecordedResponse::KeyExisted { revision },
     ];
     assert_fixture("recorded-responses", responses.iter().map(encoded));
 }

@@ -147,8 +147,8 @@ fn a_full_store_rejects_only_data() {
 #[test]
 fn a_full_store_accepts_a_write_that_frees_space() {
     let (node, store, session) = node();
-    for _ in 0..60 {
-        store.queue("q").enqueue(vec![0; 100]).wait().unwrap();
+    for id in 0..60 {
+        store.queue("q").enqueue(vec![0; 100]).id(id.to_string()).wait().unwrap();
     }
     node.set_quota(node.live_bytes());
     let job = store.queue("q").claim(&session).wait().unwrap();

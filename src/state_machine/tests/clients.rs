@@ -11,7 +11,7 @@ use crate::test_effort::proptest_cases;
 const ORIGIN: Index = Index::new(2);
 
 fn machine_with_client() -> StateMachine {
-    let mut machine = StateMachine::new(genesis());
+    let mut machine = ticked_machine();
     propose(&mut machine, 1, &Command::OpenOrigin { name: "app".into() }, None);
     machine
 }

@@ -10,6 +10,7 @@ use crate::error::{Error, Result};
 use crate::mvcc::{IntoBytes, KeyRange, RangeSet};
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::JobCommand;
+use crate::state_machine::reserved::{ReservedKey, ReservedKind};
 use crate::state_machine::txn::{CompareTarget, DeleteCommand, OpCommand, PutCommand, TxnCommand};
 use crate::state_machine::{Command, Restriction};
 
@@ -25,9 +26,14 @@ use crate::state_machine::{Command, Restriction};
 /// | a put, a delete | to write its whole range; also to read it, for previous values |
 /// | a put with `if_absent` | to read and write its key |
 /// | a transaction | what all conditions and all operations of both branches need |
-/// | a lock, an election or a queue `name` | to read and write the prefix `name/` |
+/// | a lock, an election and so on | its method, such as [`lock`](Self::lock), or its whole scope |
+/// | a queue `name` | to read and write the prefix `name/` |
 /// | an enqueue | to write the prefix `name/` |
 /// | a compaction, a hash, attributes | [`maintenance`](Self::maintenance) |
+///
+/// The keys of locks and similar types are
+/// [reserved](crate::guides::locks_and_elections#names-and-keys) keys of their scope. So the prefix
+/// `tenant/` covers all locks of `store.scoped("tenant/")`, but not `store.lock("tenant/a")`.
 ///
 /// # Leases
 ///
@@ -93,6 +99,55 @@ impl Access {
     /// Allows reading and writing the keys of a range.
     pub fn read_write(self, range: KeyRange) -> Self {
         self.read(range.clone()).write(range)
+    }
+
+    /// Allows all calls of a [lock](crate::Store::lock).
+    pub fn lock(self, name: impl IntoBytes) -> Self {
+        self.reserved(ReservedKind::Lock, &name.into_bytes())
+    }
+
+    /// Allows all calls of a [read-write lock](crate::Store::rw_lock).
+    pub fn rw_lock(self, name: impl IntoBytes) -> Self {
+        self.reserved(ReservedKind::RwLock, &name.into_bytes())
+    }
+
+    /// Allows all calls of a [semaphore](crate::Store::semaphore).
+    pub fn semaphore(self, name: impl IntoBytes) -> Self {
+        self.reserved(ReservedKind::Semaphore, &name.into_bytes())
+    }
+
+    /// Allows all calls of an [election](crate::Store::election).
+    pub fn election(self, name: impl IntoBytes) -> Self {
+        self.reserved(ReservedKind::Election, &name.into_bytes())
+    }
+
+    /// Allows all calls of a [barrier](crate::Store::barrier).
+    pub fn barrier(self, name: impl IntoBytes) -> Self {
+        self.reserved(ReservedKind::Barrier, &name.into_bytes())
+    }
+
+    /// Allows all calls of a [double barrier](crate::Store::double_barrier).
+    pub fn double_barrier(self, name: impl IntoBytes) -> Self {
+        self.reserved(ReservedKind::DoubleBarrier, &name.into_bytes())
+    }
+
+    fn reserved(self, kind: ReservedKind, name: &[u8]) -> Self {
+        match kind.directory(name) {
+            Ok(directory) => self.read_write(KeyRange::prefix(directory)),
+            // All calls with an invalid name fail anyway.
+            Err(_) => self,
+        }
+    }
+
+    /// Withdraws the writes that were allowed so far, for example to only observe an election.
+    ///
+    /// ```
+    /// use quorate::{Access, KeyRange};
+    ///
+    /// let observer = Access::none().election("cron").read_only().write(KeyRange::prefix("log/"));
+    /// ```
+    pub fn read_only(self) -> Self {
+        Self { writable: RangeSet::default(), ..self }
     }
 
     /// Allows [compactions](crate::Store::compact), [hashes](crate::Store::hash) and
@@ -161,12 +216,12 @@ impl Access {
     }
 
     pub(super) fn check_read(&self, range: &KeyRange) -> Result<()> {
-        if self.can_read(range) { Ok(()) } else { Err(self.denied(&format!("read {range:?}"))) }
+        if self.can_read(range) { Ok(()) } else { Err(self.denied_range("read", range)) }
     }
 
     fn check_write(&self, range: &KeyRange, also_reads: bool) -> Result<()> {
         if !self.can_write(range) {
-            return Err(self.denied(&format!("write {range:?}")));
+            return Err(self.denied_range("write", range));
         }
         if also_reads { self.check_read(range) } else { Ok(()) }
     }
@@ -246,6 +301,13 @@ impl Access {
         let owner = self.client.clone().filter(|_| !self.owns_all_leases());
         let checks_keys = self.client.is_none() && !self.readable.is_all();
         LeaseFilter { scope, owner, keys: checks_keys.then(|| self.readable.clone()) }
+    }
+
+    fn denied_range(&self, verb: &str, range: &KeyRange) -> Error {
+        match ReservedKey::parse(range.start()) {
+            Some(key) => self.denied(&format!("{verb} the keys of {key}")),
+            None => self.denied(&format!("{verb} {range:?}")),
+        }
     }
 
     pub(super) fn denied(&self, action: &str) -> Error {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use crate::api::call::{Notice, PendingResponse};
 use crate::api::watch::Watcher;
-use crate::api::{SessionRef, Store};
+use crate::api::{ReservedKey, SessionRef, Store};
 use crate::backend::Response;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
@@ -170,15 +170,16 @@ impl Fence {
         if let Err(error) = self.store.scope().check_fences() {
             return error;
         }
-        let key = self.key.escape_ascii().to_string();
-        let name = key.rsplit_once('/').map_or(&*key, |(name, _)| name);
+        let directory = self.key.iter().rposition(|byte| *byte == b'/').unwrap_or(self.key.len());
+        let name = ReservedKey::parse(&self.key).map_or(self.key.slice(..directory), |it| it.name);
+        let name = name.escape_ascii();
         let failure = self.lookup.as_ref().and_then(|lookup| lookup.lock().failure());
         let cause = if self.session_ref.is_lost() {
             "its session has ended: acquire it again with a new session".to_owned()
         } else if let Some(failure) = failure {
-            format!("the key \"{key}\" cannot be watched ({failure}): acquire it again")
+            format!("its key cannot be watched ({failure}): acquire it again")
         } else {
-            format!("the key \"{key}\" with token {} is gone: acquire it again", self.token())
+            format!("its key with token {} is gone: acquire it again", self.token())
         };
         self.session_ref.lost_error(format!("\"{name}\" is no longer held, because {cause}"))
     }

@@ -102,3 +102,4 @@ pub use watch::{
 };
 
 pub(crate) use crate::state_machine::is_entry_name;
+pub(crate) use crate::state_machine::reserved::{ReservedKey, ReservedKind};

@@ -18,6 +18,7 @@ mod barrier;
 mod election;
 mod guard;
 mod lock;
+mod name;
 mod queue;
 mod role;
 mod rwlock;

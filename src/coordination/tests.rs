@@ -61,7 +61,7 @@ const ACQUISITIONS: [(&str, MakeCall); 13] = [
 
 /// Returns all keys except the ready key of a double barrier, which blocks nothing (`REC-38`).
 fn blocking_keys(store: &Store) -> Vec<String> {
-    all_keys(store).into_iter().filter(|key| key != "d/ready").collect()
+    all_keys(store).into_iter().filter(|key| key != "#double-barrier/d/ready").collect()
 }
 
 /// REC-10
@@ -74,6 +74,7 @@ fn no_dropped_acquisition_leaves_a_key_or_a_lease() {
             let (lock, rw_lock, permits) =
                 (store.lock("l"), store.rw_lock("rw"), store.semaphore("s", 1));
             let held = [lock.acquire(&other), rw_lock.write(&other), permits.acquire(&other)];
+            let _leader = is_held.then(|| store.election("l").campaign(&other, "").wait().unwrap());
             let _guards = is_held.then(|| held.map(|call| call.wait().unwrap()));
             let before = all_keys(&store);
             drop_after(&node, steps, call(&store, &session));
@@ -139,7 +140,7 @@ fn a_dropped_hold_does_not_release_a_barrier_that_another_call_has_found() {
     node.set_mode(FakeMode::RespondAtOnce);
     node.respond();
     assert!(!poll_once(&mut repeated).unwrap().unwrap());
-    assert_eq!(all_keys(&store), ["b"]);
+    assert_eq!(all_keys(&store), ["#barrier/b/held"]);
 }
 
 /// REC-46

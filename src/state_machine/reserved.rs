@@ -8,6 +8,8 @@
 //! So data, a lock and a queue can have one name, and the lock `a` is apart from the lock `a/b`. No
 //! text contains the byte 255, so reserved keys sort after all text keys of their scope.
 
+use std::fmt;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::error::{Error, Result};
@@ -17,13 +19,35 @@ pub use crate::mvcc::reserved_prefix_len;
 /// What a reserved key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReservedKind {
+    Barrier,
+    DoubleBarrier,
+    Election,
+    Lock,
     Queue,
+    RwLock,
+    Semaphore,
 }
 
 impl ReservedKind {
+    const ALL: &[Self] = &[
+        Self::Barrier,
+        Self::DoubleBarrier,
+        Self::Election,
+        Self::Lock,
+        Self::Queue,
+        Self::RwLock,
+        Self::Semaphore,
+    ];
+
     fn name(self) -> &'static [u8] {
         match self {
+            Self::Barrier => b"barrier",
+            Self::DoubleBarrier => b"double-barrier",
+            Self::Election => b"election",
+            Self::Lock => b"lock",
             Self::Queue => b"queue",
+            Self::RwLock => b"rw-lock",
+            Self::Semaphore => b"semaphore",
         }
     }
 
@@ -40,13 +64,7 @@ impl ReservedKind {
             return Err(Error::invalid("the name is empty: a name has at least one byte"));
         }
         let mut directory = BytesMut::from(self.prefix());
-        for byte in name {
-            match byte {
-                b'%' => directory.put_slice(b"%25"),
-                b'/' => directory.put_slice(b"%2F"),
-                byte => directory.put_u8(*byte),
-            }
-        }
+        directory.put_slice(&escape_name(name));
         directory.put_u8(b'/');
         Ok(directory.freeze())
     }
@@ -69,4 +87,69 @@ pub(super) fn protected_prefix<'k>(range_start: &[u8], key: &'k [u8]) -> Option<
         return ReservedKind::Queue.split(key).map(|(directory, _)| directory);
     }
     Some(prefix)
+}
+
+/// Returns a name as one part of a key: without "/".
+pub fn escape_name(name: &[u8]) -> Vec<u8> {
+    let mut escaped = Vec::with_capacity(name.len());
+    for byte in name {
+        match byte {
+            b'%' => escaped.put_slice(b"%25"),
+            b'/' => escaped.put_slice(b"%2F"),
+            byte => escaped.put_u8(*byte),
+        }
+    }
+    escaped
+}
+
+/// Reverses [`escape_name`].
+pub fn unescape_name(mut escaped: &[u8]) -> Bytes {
+    let mut name = BytesMut::with_capacity(escaped.len());
+    loop {
+        let (byte, rest) = match escaped {
+            [] => return name.freeze(),
+            [b'%', b'2', b'5', rest @ ..] => (b'%', rest),
+            [b'%', b'2', b'F', rest @ ..] => (b'/', rest),
+            [byte, rest @ ..] => (*byte, rest),
+        };
+        name.put_u8(byte);
+        escaped = rest;
+    }
+}
+
+/// The parts of a reserved key. It is displayed as a user knows it: `the lock "users/7"`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReservedKey<'a> {
+    pub scope: &'a [u8],
+    pub kind: ReservedKind,
+    /// As the user has given it.
+    pub name: Bytes,
+    /// What follows the directory.
+    pub rest: &'a [u8],
+}
+
+impl<'a> ReservedKey<'a> {
+    /// Returns `None` unless the key is in the directory of a name.
+    pub fn parse(key: &'a [u8]) -> Option<Self> {
+        let prefix_len = reserved_prefix_len(key)?;
+        let mut parts = key[prefix_len..].splitn(3, |byte| *byte == b'/');
+        let (kind, name, rest) = (parts.next()?, parts.next()?, parts.next()?);
+        let kind = *ReservedKind::ALL.iter().find(|it| it.name() == kind)?;
+        Some(Self {
+            scope: &key[..prefix_len - RESERVED_MARKER.len()],
+            kind,
+            name: unescape_name(name),
+            rest,
+        })
+    }
+}
+
+impl fmt::Display for ReservedKey<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the {} \"{}\"", self.kind.name().escape_ascii(), self.name.escape_ascii())?;
+        if !self.scope.is_empty() {
+            write!(f, " in the scope \"{}\"", self.scope.escape_ascii())?;
+        }
+        Ok(())
+    }
 }

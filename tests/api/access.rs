@@ -50,6 +50,7 @@ fn open_restricted(via: Via) -> (LocalCluster, Store) {
             .unwrap();
     }
     let access = Access::none().read(prefix("r/")).write(prefix("w/")).read_write(prefix("rw/"));
+    let access = access.lock("granted");
     let store = match via {
         Via::Node => cluster.store_at(0).restricted(access),
         Via::Client => cluster.connect(&[0], "worker", access),
@@ -187,7 +188,7 @@ fn maintenance(store: &Store) -> Attempts {
 fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
     let (cluster, store) = open_restricted(via);
     let session = store.session(TTL).wait().unwrap();
-    let guard = store.lock("rw/l").acquire(&session).wait().unwrap();
+    let guard = store.lock("granted").acquire(&session).wait().unwrap();
     let claimed = store.scoped("rw/").queue("q").claim(&session).wait().unwrap();
     let before = cluster.store_at(0).range(..).wait().unwrap();
     for scope in ["no/", "w/"] {
@@ -227,7 +228,7 @@ fn calls_within_the_access_succeed(via: Via) {
         store.transact(async |tx| tx.get("r/k").await.and_then(|_| tx.put("rw/k", ""))),
         store.scoped("rw/").queue("q").claim(&session),
         store.scoped("rw/").lock("l").acquire(&session),
-        store.election("rw/e").campaign(&session, ""),
+        store.scoped("rw/").election("e").campaign(&session, ""),
         store.keep_alive(session.lease()),
         session.clone().close(),
     ];
@@ -250,7 +251,7 @@ fn a_lease_gives_no_access_to_other_keys(via: Via) {
         store.txn().then(put()),
         store.txn().or_else(Op::txn().then(put())),
         store.transact(async |tx| tx.put_leased("rw/k", "", foreign)),
-        store.lock("rw/l").acquire_with_lease(foreign),
+        store.scoped("rw/").lock("l").acquire_with_lease(foreign),
     ];
     let keys = store.time_to_live(foreign).keys().wait();
     if via == Via::Node {
@@ -324,11 +325,11 @@ fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
         let count = || whole.range(..).wait().unwrap().count;
         let (session, before) = (client.session(TTL).wait().unwrap(), count());
         let data = client.put("rw/data", "").lease(session.lease()).wait().unwrap().header;
-        let guard = client.lock("rw/l").acquire(&session).wait().unwrap();
-        let dropped = client.election("rw/e").campaign(&session, "v").wait().unwrap();
+        let guard = client.scoped("rw/").lock("l").acquire(&session).wait().unwrap();
+        let dropped = client.scoped("rw/").election("e").campaign(&session, "v").wait().unwrap();
         let claim = client.scoped("rw/").queue("q").claim(&session).wait().unwrap();
-        let permit = client.semaphore("rw/s", 2).acquire(&session).wait().unwrap();
-        let reader = client.rw_lock("rw/r").read(&session).wait().unwrap();
+        let permit = client.scoped("rw/").semaphore("s", 2).acquire(&session).wait().unwrap();
+        let reader = client.scoped("rw/").rw_lock("r").read(&session).wait().unwrap();
         let cache = client.cache("rw/k").wait().unwrap();
         // Another party attaches a key, which the client could never read.
         cluster.store_at(0).put("no/theirs", "").lease(session.lease()).wait().unwrap();

@@ -157,7 +157,15 @@ fn disconnecting_ends_the_sessions_and_all_calls() {
     assert!(matches!(watcher.next_timeout(TIMEOUT), Err(WatchEnd::Closed)));
     let error = client.put("k", "v").wait().unwrap_err();
     assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error}");
-    assert_eq!(cluster.store_at(0).range(KeyRange::prefix("l/")).wait().unwrap().count, 0);
+    assert_eq!(
+        cluster
+            .store_at(0)
+            .range(KeyRange::prefix(b"\xffquorate/lock/l/".to_vec()))
+            .wait()
+            .unwrap()
+            .count,
+        0
+    );
     assert!(cluster.store_at(0).leases().wait().unwrap().leases.is_empty());
 }
 
@@ -185,7 +193,15 @@ fn a_client_cleans_up_and_ends_with_its_last_handle() {
     guard.store().txn().then(Op::put("k", "v")).wait().unwrap();
     drop((guard, session, cache, claim));
     assert_eq!(dropped.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
-    assert_eq!(cluster.store_at(0).range(KeyRange::prefix("l/")).wait().unwrap().count, 0);
+    assert_eq!(
+        cluster
+            .store_at(0)
+            .range(KeyRange::prefix(b"\xffquorate/lock/l/".to_vec()))
+            .wait()
+            .unwrap()
+            .count,
+        0
+    );
     assert!(cluster.store_at(0).leases().wait().unwrap().leases.is_empty());
 }
 

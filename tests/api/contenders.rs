@@ -74,6 +74,7 @@ async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
     let (a, b) = (stores[0].clone(), stores[1].clone());
     let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
     let _lock = b.lock("l").acquire(&at_b).await?;
+    let _leader = b.election("l").campaign(&at_b, "").await?;
     let _writer = b.rw_lock("rw").write(&at_b).await?;
     let _permit = b.semaphore("s", 1).acquire(&at_b).await?;
     cluster.catch_up(0);
@@ -102,7 +103,11 @@ async fn an_id_has_the_same_text_in_keys_errors_and_debug_output(via: Via) -> an
     let _guard = store.lock("l").acquire(&session).await?;
     // The id of a client begins with 0.
     let owner = if via == Via::Node { format!("{member}-") } else { "0".to_owned() };
-    let keys = store.range(KeyRange::prefix(format!("l/{lease}-{owner}"))).await?;
+    let keys = store
+        .range(KeyRange::prefix(
+            [&b"\xffquorate/lock/l/"[..], format!("{lease}-{owner}").as_bytes()].concat(),
+        ))
+        .await?;
     assert_eq!(keys.count, 1);
     // `etcdctl` pads the id of a lease to 16 digits, but not that of a member.
     assert_eq!(lease.to_string(), format!("{:016x}", lease.get()));

@@ -175,7 +175,7 @@ fn a_rescue_has_an_uncommitted_write_only_on_request() {
 fn a_lock_is_held_until_the_last_step_of_its_deletion() {
     let fill = |store: &Store| {
         let lease = store.grant(TTL).wait().unwrap().id;
-        store.lock("key/0").acquire_with_lease(lease).wait().unwrap();
+        store.lock("key/0").etcd_layout().acquire_with_lease(lease).wait().unwrap();
         // One log entry makes up to 5,000 changes.
         for batch in 1..=60 {
             let puts: Vec<_> =
@@ -204,6 +204,8 @@ async fn locks_lists_the_holders_and_waiters_of_each_kind() -> anyhow::Result<()
         enter(&cluster, store.lock("lock").acquire(&session)).await;
         enter(&cluster, store.semaphore("pool", 2).acquire(&session)).await;
         enter(&cluster, store.election("boss").campaign(&session, "host")).await;
+        enter(&cluster, store.scoped("lo").election("ck").campaign(&session, "")).await;
+        enter(&cluster, store.lock("a/%2F").acquire(&session)).await;
         if turn < 2 {
             enter(&cluster, store.rw_lock("table").read(&session)).await;
         } else {
@@ -223,7 +225,9 @@ async fn locks_lists_the_holders_and_waiters_of_each_kind() -> anyhow::Result<()
         })
         .collect();
     let expected = [
+        "a/%2F lock 0 holds, a/%2F lock 1 waits, a/%2F lock 2 waits",
         "boss election 0 holds, boss election 1 waits, boss election 2 waits",
+        "lock election 0 holds, lock election 1 waits, lock election 2 waits",
         "lock lock 0 holds, lock lock 1 waits, lock lock 2 waits",
         "pool semaphore 0 holds, pool semaphore 1 holds, pool semaphore 2 waits",
         "table reader 0 holds, table reader 1 holds, table writer 2 waits",

@@ -35,9 +35,10 @@ fn leases_and_sessions_wait_in_one_queue(via: Via) {
     let (_cluster, stores) = via.open(3);
     let [a, b] = [0, 1].map(|member| stores[member].scoped("tenant/"));
     let (session, lease) = (a.session(TTL).wait().unwrap(), grant(&b, 0xab));
-    let guard = a.lock("l").acquire(&session).wait().unwrap();
+    let guard = a.lock("l").etcd_layout().acquire(&session).wait().unwrap();
     let held = thread::scope(|scope| {
-        let waiter = scope.spawn(|| b.lock("l").acquire_with_lease(lease).wait_timeout(TIMEOUT));
+        let waiter = scope
+            .spawn(|| b.lock("l").etcd_layout().acquire_with_lease(lease).wait_timeout(TIMEOUT));
         wait_for_key(&a, "l/ab", true);
         let before_release = a.put("data", "1").wait().unwrap().header.revision;
         guard.release().wait().unwrap();
@@ -46,11 +47,11 @@ fn leases_and_sessions_wait_in_one_queue(via: Via) {
         held
     });
     assert_eq!(held.key, "l/ab");
-    assert!(a.lock("l").try_acquire(&session).wait().unwrap().is_none());
-    let again = a.lock("l").acquire_with_lease(lease).wait().unwrap();
+    assert!(a.lock("l").etcd_layout().try_acquire(&session).wait().unwrap().is_none());
+    let again = a.lock("l").etcd_layout().acquire_with_lease(lease).wait().unwrap();
     assert_eq!(again.create_revision, held.create_revision);
     b.delete(held.key).wait().unwrap();
-    assert!(a.lock("l").try_acquire(&session).wait().unwrap().is_some());
+    assert!(a.lock("l").etcd_layout().try_acquire(&session).wait().unwrap().is_some());
 }
 
 /// REC-45
@@ -70,7 +71,8 @@ fn a_repeated_campaign_replaces_the_value(via: Via) {
 /// REC-46
 fn a_waiter_leaves_or_loses_its_key(via: Via) {
     let (_cluster, store) = via.open_single();
-    let (lock, [holder, waiter]) = (store.lock("l"), [1, 2].map(|id| grant(&store, id)));
+    let (lock, [holder, waiter]) =
+        (store.lock("l").etcd_layout(), [1, 2].map(|id| grant(&store, id)));
     lock.acquire_with_lease(holder).wait().unwrap();
 
     // Dropped before and after the call has seen the response to its write.

@@ -59,6 +59,9 @@ fn a_lock_has_one_holder_and_increasing_tokens(via: Via) {
     let last = session(&store);
     drop(store.lock("l").acquire(&last).wait().unwrap());
     last.close().wait().unwrap();
-    assert_eq!(store.range(KeyRange::prefix("l/")).wait().unwrap().count, 0);
+    assert_eq!(
+        store.range(KeyRange::prefix(b"\xffquorate/lock/l/".to_vec())).wait().unwrap().count,
+        0
+    );
     cluster.assert_equal_hashes();
 }

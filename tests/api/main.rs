@@ -52,6 +52,7 @@ mod log_events;
 mod lost_data;
 mod members;
 mod message_sizes;
+mod names;
 mod operations;
 mod ordinary_code;
 mod readiness;

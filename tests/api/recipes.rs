@@ -164,7 +164,7 @@ async fn barriers_block_until_they_are_released_or_full(via: Via) -> anyhow::Res
     let second = b.double_barrier("d", 2).enter(&at_b).timeout(TIMEOUT).await?;
     let first = first.await??;
     tokio::try_join!(first.leave().timeout(TIMEOUT), second.leave().timeout(TIMEOUT))?;
-    assert_eq!(a.range(KeyRange::prefix("d/")).await?.count, 0);
+    assert_eq!(a.range(KeyRange::prefix(b"\xffquorate/double-barrier/".to_vec())).await?.count, 0);
     Ok(())
 }
 

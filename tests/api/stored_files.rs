@@ -55,7 +55,7 @@ fn write_before_the_snapshot(store: &Store) {
     store.put("deleted", "6").wait().unwrap();
     store.put("large/early", large("early")).wait().unwrap();
     store.grant(TTL).id(LEASES[0]).wait().unwrap();
-    store.lock("lock").acquire_with_lease(LEASES[0]).wait().unwrap();
+    store.lock("lock").etcd_layout().acquire_with_lease(LEASES[0]).wait().unwrap();
     store.queue("queue").enqueue("early").wait().unwrap();
     fill_queue(store, "early", LEASES[0]);
     store.attributes().put("early", "1").wait().unwrap();
@@ -176,7 +176,7 @@ fn check_live_data(store: &Store) {
     // The other key is that of a claim.
     assert_eq!((lease.granted, lease.keys.len()), (Some(TTL), 2));
     assert_eq!(lease.keys[0], "leased");
-    let holders = store.lock("lock").contenders().wait().unwrap().holders;
+    let holders = store.lock("lock").etcd_layout().contenders().wait().unwrap().holders;
     assert_eq!(holders.iter().map(|holder| holder.lease).collect::<Vec<_>>(), [LEASES[0]]);
 
     let attributes = [("early", "1"), ("late", "2")].map(|(a, b)| (Bytes::from(a), Bytes::from(b)));

@@ -81,12 +81,12 @@ macro_rules! test_both {
         mod $name {
             #[test]
             fn node() {
-                super::$name($crate::via::Via::Node);
+                $crate::via::assert_success(super::$name($crate::via::Via::Node));
             }
 
             #[test]
             fn client() {
-                super::$name($crate::via::Via::Client);
+                $crate::via::assert_success(super::$name($crate::via::Via::Client));
             }
         }
     )+};

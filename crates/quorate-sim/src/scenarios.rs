@@ -113,7 +113,8 @@ fn a_waiter_acquires_a_lock_whose_release_was_compacted() {
         polled
     };
     assert!((0..5).all(|_| poll_once().is_pending()), "the request did not wait for the lock");
-    let mut watcher = store.watch(KeyRange::prefix("l/")).start().unwrap();
+    let mut watcher =
+        store.watch(KeyRange::prefix(b"\xffquorate/lock/l/".to_vec())).start().unwrap();
     assert!(scenario.wait(guard.release()).unwrap());
     let now = scenario.wait(store.put("x", "1")).unwrap().header.revision;
     scenario.wait(store.compact(now).physical()).unwrap();

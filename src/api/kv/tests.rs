@@ -254,7 +254,7 @@ fn a_large_request_is_rejected_before_the_submission() {
     node.set_quota(0);
     let error = store.put("k", vec![0; fits + 1]).wait().unwrap_err();
     assert!(error.is_too_large() && error.is_invalid() && !error.is_unknown());
-    let message = "request too large: 257 bytes when encoded (max_request_bytes is 256)";
+    let message = "request too large: 513 bytes when encoded (max_request_bytes is 512)";
     assert_eq!(error.to_string(), message);
     let error = store.delete(vec![b'k'; MAX_REQUEST_BYTES]).wait().unwrap_err();
     assert!(error.is_too_large());

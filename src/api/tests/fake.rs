@@ -32,7 +32,7 @@ pub const MEMBER: NodeId = NodeId::new(7);
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(1500);
 pub(crate) const MIN_SESSION_TTL: Duration = Duration::from_secs(4);
-pub const MAX_REQUEST_BYTES: usize = 256;
+pub const MAX_REQUEST_BYTES: usize = 512;
 pub const MAX_TXN_OPS: usize = 6;
 
 /// When a request gets its response.

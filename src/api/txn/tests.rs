@@ -226,7 +226,7 @@ fn an_invalid_transaction_is_rejected_before_it_is_submitted() {
     assert!(rejected(many.err()).is_too_large(), "TXN-6, ERR-5");
     let both = store.txn().then(Op::put("a", "1").ignore_value()).wait();
     assert!(rejected(both.err()).is_invalid(), "KV-34");
-    let large = store.txn().then(Op::put("a", vec![0; 300])).wait();
+    let large = store.txn().then(Op::put("a", vec![0; 600])).wait();
     assert!(rejected(large.err()).is_too_large(), "SEL-10");
 }
 

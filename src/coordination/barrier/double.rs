@@ -7,11 +7,12 @@ use bytes::Bytes;
 
 use super::wait_for_event;
 use crate::api::call::{Call, CallContext};
-use crate::api::{Compare, KeyValue, Op, Session, SessionRef, Store};
+use crate::api::{Compare, KeyValue, Op, ReservedKind, Session, SessionRef, Store};
 use crate::coordination::guard::LockGuard;
+use crate::coordination::name::ObjectName;
 use crate::coordination::wait_queue::{
-    EnterOptions, ReadMode, Selection, WaitQueue, WaitQueueChanged, WaitQueueEntry, directory,
-    entry_suffix, is_entry_of_any_wait_queue, key_range,
+    EnterOptions, ReadMode, Selection, WaitQueue, WaitQueueChanged, WaitQueueEntry, entry_suffix,
+    is_entry_of_any_wait_queue, key_range,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
@@ -25,9 +26,6 @@ use crate::ids::Revision;
 /// continue. Callers of [`leave`](BarrierGuard::leave) wait until all participants have left. A
 /// participant whose session has ended counts as having left, so the others do not wait for it.
 /// After all have left, the barrier can be entered again.
-///
-/// The participants are keys in `name/waiters/`, so do not use `name/waiters` as the name of a lock
-/// or another object.
 ///
 /// A participant is rejected if the barrier was already full at the revision at which it entered.
 /// If this revision is compacted before the participant's member can read it, the member counts
@@ -47,13 +45,17 @@ use crate::ids::Revision;
 #[derive(Clone, Debug)]
 pub struct DoubleBarrier {
     store: Store,
-    name: Bytes,
+    name: ObjectName,
     count: usize,
 }
 
 impl DoubleBarrier {
     pub(crate) fn new(store: &Store, name: Bytes, count: usize) -> Self {
-        Self { store: store.clone(), name, count }
+        Self {
+            store: store.clone(),
+            name: ObjectName::new(ReservedKind::DoubleBarrier, name),
+            count,
+        }
     }
 
     /// Enters the barrier, and waits until enough others have entered.
@@ -92,10 +94,8 @@ impl DoubleBarrier {
             let text = format!("the barrier count is too large: {count} (max_txn_ops is {limit})");
             return Err(Error::new(ErrorKind::TooLarge, text));
         }
-        let directory = directory(&self.name)?;
-        let key = |rest: &[u8]| Bytes::from([&directory[..], rest].concat());
-        let queue = WaitQueue { store: self.store.clone(), directory: key(b"waiters/") };
-        Ok(DoubleBarrierKeys { queue, ready_key: key(b"ready"), count })
+        let queue = WaitQueue { store: self.store.clone(), directory: self.name.key("waiters/")? };
+        Ok(DoubleBarrierKeys { queue, ready_key: self.name.key("ready")?, count })
     }
 }
 

@@ -1,9 +1,9 @@
 //! Barriers: several clients wait for the same event.
 //!
 //! ```text
-//!   Barrier          one key                  exists: held    deleted: all waiting callers pass
-//!   DoubleBarrier    name/waiters/..          an entry for each participant (`wait_queue/`)
-//!                    name/ready               exists: enough participants have entered
+//!   Barrier          held                     exists: held    deleted: all waiting callers pass
+//!   DoubleBarrier    waiters/..               an entry for each participant (`wait_queue/`)
+//!                    ready                    exists: enough participants have entered
 //! ```
 //!
 //! # Invariants
@@ -28,7 +28,8 @@ pub use self::double::{BarrierGuard, DoubleBarrier};
 use super::wait_queue::hold_key;
 use crate::api::call::Call;
 use crate::api::watch::Watch;
-use crate::api::{Event, KeyValue, Session, Store, map_missing_lease, session_lease};
+use crate::api::{Event, KeyValue, ReservedKind, Session, Store, map_missing_lease, session_lease};
+use crate::coordination::name::ObjectName;
 use crate::error::Result;
 use crate::ids::{LeaseId, Revision};
 
@@ -51,12 +52,28 @@ use crate::ids::{LeaseId, Revision};
 #[derive(Clone, Debug)]
 pub struct Barrier {
     store: Store,
-    name: Bytes,
+    name: ObjectName,
 }
 
 impl Barrier {
     pub(crate) fn new(store: &Store, name: Bytes) -> Self {
-        Self { store: store.clone(), name }
+        Self { store: store.clone(), name: ObjectName::new(ReservedKind::Barrier, name) }
+    }
+
+    /// Uses the name itself as the key, to share the barrier with clients of etcd.
+    ///
+    /// This is another barrier than the one without this option, whose key is reserved.
+    #[must_use]
+    pub fn etcd_layout(mut self) -> Self {
+        self.name.has_etcd_layout = true;
+        self
+    }
+
+    fn key(&self) -> Result<Bytes> {
+        if self.name.has_etcd_layout {
+            return Ok(Bytes::copy_from_slice(&self.name));
+        }
+        self.name.key("held")
     }
 
     /// Holds the barrier, so that callers of [`pass`](Self::pass) wait.
@@ -90,9 +107,9 @@ impl Barrier {
     }
 
     fn hold_with_lease(&self, lease: Result<LeaseId>) -> Call<bool> {
-        let name = self.name.clone();
+        let key = self.key();
         Call::new(&self.store, async move |context| {
-            hold_key(&context, name, lease?).await.map_err(map_missing_lease)
+            hold_key(&context, key?, lease?).await.map_err(map_missing_lease)
         })
     }
 
@@ -105,8 +122,8 @@ impl Barrier {
     ///
     /// The errors of [`Delete`](crate::kv::Delete).
     pub fn release(&self) -> Call<bool> {
-        let deletion = self.store.delete(self.name.clone());
-        Call::new(&self.store, async move |context| Ok(context.run(deletion).await?.deleted > 0))
+        let deletion = self.key().map(|key| self.store.delete(key));
+        Call::new(&self.store, async move |context| Ok(context.run(deletion?).await?.deleted > 0))
     }
 
     /// Waits until the barrier is not held.
@@ -119,20 +136,20 @@ impl Barrier {
     /// [`is_timeout`](crate::Error::is_timeout) after a [`timeout`](Call::timeout). Otherwise the
     /// errors of [`Get`](crate::kv::Get).
     pub fn pass(&self) -> Call<()> {
-        let Self { store, name } = self.clone();
-        Call::new(&self.store, async move |_| pass(store, name).await)
+        let (store, key) = (self.store.clone(), self.key());
+        Call::new(&self.store, async move |_| pass(store, key?).await)
             .waits_until("the barrier was released")
     }
 }
 
-async fn pass(store: Store, name: Bytes) -> Result<()> {
+async fn pass(store: Store, key: Bytes) -> Result<()> {
     // Remember the create revision: if it changes, the barrier was released and held again. This
     // read is linearizable, so the reads below see the same state or a newer one.
-    let mut got = store.get(name.clone()).await?;
+    let mut got = store.get(key.clone()).await?;
     let Some(held_at) = got.kv.as_ref().map(KeyValue::create_revision) else { return Ok(()) };
     while got.kv.is_some_and(|kv| kv.create_revision() == held_at) {
-        wait_for_event(store.watch(name.clone()).no_puts(), got.header.revision, |_| true).await?;
-        got = store.get(name.clone()).serializable().timeout(Duration::MAX).await?;
+        wait_for_event(store.watch(key.clone()).no_puts(), got.header.revision, |_| true).await?;
+        got = store.get(key.clone()).serializable().timeout(Duration::MAX).await?;
     }
     Ok(())
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use crate::api::Call;
 use crate::api::Session;
-use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, open_session, responding_node};
+use crate::api::tests::fake::stepping::{
+    all_keys, notify_and_poll, open_session, reserved, responding_node,
+};
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, fake_node};
 use crate::coordination::{BarrierGuard, DoubleBarrier};
 
@@ -50,7 +52,7 @@ fn callers_pass_even_if_the_barrier_is_held_again() {
     block_on(store.compact(node.revision())).unwrap();
     node.collect_garbage(0);
     notify_and_poll(&node, &mut waiting).unwrap().unwrap();
-    assert_eq!(all_keys(&store), ["s/b"], "HLP-1");
+    assert_eq!(all_keys(&store), ["s/#barrier/b/held"], "HLP-1");
 }
 
 /// REC-37
@@ -233,7 +235,7 @@ fn waiting_participants_detect_changes_despite_compactions() {
     drop(second);
     compact();
     assert!(notify_and_poll(&node, &mut leaving).unwrap().unwrap());
-    assert_eq!(all_keys(&store), ["d/ready", "k"]);
+    assert_eq!(all_keys(&store), ["k", "#double-barrier/d/ready"]);
 }
 
 /// REC-38: If the revision at which a participant entered is compacted, only the current entries
@@ -264,7 +266,7 @@ fn a_rejected_participant_does_not_count() {
     assert!(notify_and_poll(&node, &mut third).unwrap().unwrap_err().is_conflict());
     let fifth = block_on(barrier.enter(&session)).unwrap();
     drop((fifth, notify_and_poll(&node, &mut fourth).unwrap().unwrap()));
-    assert_eq!(all_keys(&store), ["d/ready"]);
+    assert_eq!(all_keys(&store), ["#double-barrier/d/ready"]);
 }
 
 /// REC-38
@@ -315,7 +317,7 @@ fn participants_do_not_wait_for_a_dead_one() {
     block_on(one.close()).unwrap();
     block_on(two.close()).unwrap();
     drop((first, second));
-    assert_eq!(all_keys(&store), ["d/ready"]);
+    assert_eq!(all_keys(&store), ["#double-barrier/d/ready"]);
     let mut again = barrier.enter(&mine);
     assert!(notify_and_poll(&node, &mut again).is_none());
     assert_eq!(all_keys(&store).len(), 1);

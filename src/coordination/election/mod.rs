@@ -4,7 +4,7 @@
 //! contains a value that its candidate has chosen. The first entry is the leader. So the state of
 //! the store determines the leader at each revision, and all observers see the same leaders.
 //!
-//! The priority of a candidate is at the end of its key's name: `cron/1f-a-7-p5`. A new candidate
+//! The priority of a candidate is at the end of its key's name: `1f-a-7-p5`. A new candidate
 //! always enters at the end of the queue, because fencing tokens must increase. If it has a higher
 //! priority than a waiting candidate before it, the waiting candidate moves to the end of the
 //! queue: one transaction deletes its key and creates a new one. The leader keeps its position. It
@@ -37,7 +37,10 @@ use super::wait_queue::{
     WaitQueueChanged, WaitQueueEntry, is_wait_queue_entry, key_range, wait_with_lease,
 };
 use crate::api::call::{Call, CallContext};
-use crate::api::{Event, IntoBytes, KeyValue, Session, SessionRef, Store, Watch, decode_text};
+use crate::api::{
+    Event, IntoBytes, KeyValue, ReservedKind, Session, SessionRef, Store, Watch, decode_text,
+};
+use crate::coordination::name::ObjectName;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
 
@@ -58,7 +61,7 @@ use crate::ids::{LeaseId, Revision};
 #[derive(Clone, Debug)]
 pub struct Election {
     store: Store,
-    name: Bytes,
+    name: ObjectName,
     priority: u32,
 }
 
@@ -85,7 +88,7 @@ impl Leader {
     ///
     /// [`is_undecodable`](crate::Error::is_undecodable) if the value is not valid UTF-8.
     pub fn value_str(&self) -> Result<&str> {
-        decode_text(&self.value, format_args!("the value of \"{}\"", self.key.escape_ascii()))
+        decode_text(&self.value, format_args!("the value of the leader with token {}", self.token))
     }
 
     fn from_key_value(kv: &KeyValue) -> Self {
@@ -96,7 +99,11 @@ impl Leader {
 
 impl Election {
     pub(crate) fn new(store: &Store, name: Bytes) -> Self {
-        Self { store: store.clone(), name, priority: 0 }
+        Self {
+            store: store.clone(),
+            name: ObjectName::new(ReservedKind::Election, name),
+            priority: 0,
+        }
     }
 
     /// Sets the priority of a campaign. Candidates with a higher priority lead first.
@@ -107,6 +114,15 @@ impl Election {
     #[must_use]
     pub fn priority(mut self, priority: u32) -> Self {
         self.priority = priority;
+        self
+    }
+
+    /// Uses the keys of etcd's elections, to share the election with clients of etcd.
+    ///
+    /// See [`Lock::etcd_layout`](crate::lock::Lock::etcd_layout).
+    #[must_use]
+    pub fn etcd_layout(mut self) -> Self {
+        self.name.has_etcd_layout = true;
         self
     }
 

@@ -10,7 +10,7 @@ use futures_executor::block_on;
 use super::priority_of;
 use crate::api::Session;
 use crate::api::tests::fake::stepping::{
-    notify_and_poll, open_session, poll_once, responding_node,
+    notify_and_poll, open_session, poll_once, reserved, responding_node,
 };
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse};
 use crate::api::{Op, Store, WatchEnd};
@@ -33,7 +33,7 @@ fn elect(store: &Store, session: &Session, value: &'static str) -> Leadership {
 }
 
 fn count_candidates(store: &Store) -> u64 {
-    store.range(KeyRange::prefix("e/")).serializable().wait().unwrap().count
+    store.range(KeyRange::prefix(reserved("#election/e/"))).serializable().wait().unwrap().count
 }
 
 /// Returns what the observer reports now: values, `-` for no leader, and `?` for a gap.
@@ -64,7 +64,9 @@ fn a_candidate_leads_when_all_before_it_have_gone() {
     assert_eq!((leader.token, &leader.value[..]), (first.token(), &b"one"[..]), "REC-16");
     assert_eq!(&leader.key, first.key());
     let kv = store.get(leader.key).wait().unwrap().kv.unwrap();
-    assert!(kv.key().starts_with(format!("e/{:x}-7-", sessions[0].lease().get()).as_bytes()));
+    assert!(
+        kv.key().starts_with(&reserved(&format!("#election/e/{:x}-7-", sessions[0].lease().get())))
+    );
     assert_eq!(kv.lease(), sessions[0].lease());
     let mut waiting = ["two", "three"].map(|value| election.campaign(&sessions[1], value));
     assert!(waiting.iter_mut().all(|call| poll_once(call).is_none()), "REC-19");
@@ -150,10 +152,11 @@ fn an_observer_returns_every_change_in_order() {
     for id in leases {
         store.grant(secs(10)).id(id).wait().unwrap();
     }
-    let [five, six, seven] =
-        leases.map(|id| move |value| Op::put(format!("e/{id}"), value).lease(id));
+    let [five, six, seven] = leases
+        .map(|id| move |value| Op::put(reserved(&format!("#election/e/{id}")), value).lease(id));
     store.txn().then((six("b"), five("a"))).wait().unwrap();
-    let handed = (Op::delete("e/5"), Op::delete("e/6"), seven("c"));
+    let handed =
+        (Op::delete(reserved("#election/e/5")), Op::delete(reserved("#election/e/6")), seven("c"));
     store.txn().then(handed).wait().unwrap();
     assert_eq!(observed_values(&node, &mut observer), ["a", "c"]);
     node.watch_hub().shut_down();
@@ -215,7 +218,7 @@ fn data_in_the_directory_is_no_candidate() {
     for key in ["e/last", "e/5", "e/1-2-3", "e/5-7-9-p9"] {
         store.put(key, "data").wait().unwrap();
     }
-    let election = store.election("e");
+    let election = store.election("e").etcd_layout();
     assert_eq!(election.leader().wait().unwrap(), None);
     let mut observer = election.observe().wait().unwrap();
     for round in 0..2_u8 {
@@ -247,7 +250,8 @@ fn an_outranked_leader_is_notified_and_waiting_candidates_move_back() {
     assert!(poll_once(&mut third).is_none());
     notify_and_poll(&node, &mut outranked).unwrap();
     assert!(first.outranked().wait_timeout(Duration::ZERO));
-    let before = store.range(KeyRange::prefix("e/")).wait().unwrap().header.revision;
+    let before =
+        store.range(KeyRange::prefix(reserved("#election/e/"))).wait().unwrap().header.revision;
     node.notify_watchers(Instant::default());
     node.take_log();
     assert!(poll_once(&mut second).is_none());
@@ -280,9 +284,9 @@ fn a_candidate_without_its_key_cannot_move_back() {
     let _first = elect(&store, &sessions[0], "one");
     let mut second = store.election("e").campaign(&sessions[1], "two");
     assert!(poll_once(&mut second).is_none());
-    let all = store.range(KeyRange::prefix("e/")).wait().unwrap();
-    let prefix = format!("e/{:x}-", sessions[1].lease().get());
-    let place = all.kvs.iter().find(|kv| kv.key().starts_with(prefix.as_bytes())).unwrap();
+    let all = store.range(KeyRange::prefix(reserved("#election/e/"))).wait().unwrap();
+    let prefix = reserved(&format!("#election/e/{:x}-", sessions[1].lease().get()));
+    let place = all.kvs.iter().find(|kv| kv.key().starts_with(&prefix)).unwrap();
     let mut third = store.election("e").priority(5).campaign(&sessions[2], "three");
     assert!(poll_once(&mut third).is_none());
     node.set_mode(FakeMode::Hold);
@@ -437,7 +441,8 @@ fn a_scoped_election_is_within_its_prefix() {
     let lead = scoped.election("e").priority(2).campaign(&session, "in").wait().unwrap();
     assert_eq!(scoped.election("e").leader().wait().unwrap().unwrap().key, lead.key());
     assert_eq!(store.election("e").leader().wait().unwrap(), None);
-    assert_eq!(store.election("t/e").leader().wait().unwrap().unwrap().token, lead.token());
+    assert_eq!(store.election("t/e").leader().wait().unwrap(), None);
+    assert_eq!(store.range(KeyRange::prefix("t/")).wait().unwrap().count, 1);
     assert_eq!(observed_values(&node, &mut observer), ["-", "in"]);
     let mut outranked = lead.outranked();
     assert!(poll_once(&mut outranked).is_none(), "its own priority does not count");

@@ -10,10 +10,11 @@ use bytes::Bytes;
 use super::guard::LockGuard;
 use super::role::{RoleLoop, Tenure, WorkError, keep_role};
 use super::wait_queue::{
-    Blockers, ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, directory, wait_with_lease,
+    Blockers, ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, wait_with_lease,
 };
 use crate::api::call::Call;
-use crate::api::{Session, Store};
+use crate::api::{ReservedKind, Session, Store};
+use crate::coordination::name::ObjectName;
 use crate::error::{Error, Result};
 use crate::ids::LeaseId;
 
@@ -25,11 +26,9 @@ use crate::ids::LeaseId;
 /// A caller [acquires](Self::acquire) the lock with a [session](crate::Session). It waits until all
 /// earlier callers, on any member, have released the lock, and then receives a [`LockGuard`].
 ///
-/// Locks with different names are independent, even if one name is a prefix of the other. Other
-/// keys that start with the name do not affect the lock. However, a lock, an election and a
-/// semaphore with the same name share one wait queue, so give them different names. A lock named
-/// `a/read` or `a/write` also shares the wait queue of an [`RwLock`](crate::lock::RwLock) named
-/// `a`.
+/// Locks with different names are independent. The keys of a lock are
+/// [reserved](crate::guides::locks_and_elections#names-and-keys), so data, an election or a queue
+/// can have the same name.
 ///
 /// **The lock is not re-entrant**, like [`std::sync::Mutex`]. A second acquire with the same
 /// session blocks until the first guard is released. So two tasks of one process exclude each other
@@ -54,12 +53,24 @@ use crate::ids::LeaseId;
 #[derive(Clone, Debug)]
 pub struct Lock {
     store: Store,
-    name: Bytes,
+    name: ObjectName,
 }
 
 impl Lock {
     pub(crate) fn new(store: &Store, name: Bytes) -> Self {
-        Self { store: store.clone(), name }
+        Self { store: store.clone(), name: ObjectName::new(ReservedKind::Lock, name) }
+    }
+
+    /// Uses the keys of etcd's locks, `name/lease`, to share the lock with clients of etcd.
+    ///
+    /// This is another lock than the one without this option. Its keys are among the data: typed
+    /// ranges fail on them, and range deletes remove them. It shares its wait queue with an
+    /// election that has the same name and layout. An [`Access`](crate::Access) must allow reading
+    /// and writing the prefix `name/`.
+    #[must_use]
+    pub fn etcd_layout(mut self) -> Self {
+        self.name.has_etcd_layout = true;
+        self
     }
 
     /// Acquires the lock with a session of its own, and runs `work` while the lock is held.
@@ -183,7 +194,7 @@ impl Lock {
 
     /// Each caller waits for the one directly before it.
     fn rule(&self) -> Result<LockRule> {
-        let own = directory(&self.name)?;
+        let own = self.name.directory()?;
         Ok(LockRule::new(&self.store, own.clone(), Blockers::Predecessor(vec![own])))
     }
 }

@@ -4,7 +4,7 @@ use futures_executor::block_on;
 
 use crate::api::Session;
 use crate::api::tests::fake::stepping::{
-    notify_and_poll, open_session, poll_once, responding_node,
+    notify_and_poll, open_session, poll_once, reserved, responding_node,
 };
 use crate::api::tests::fake::{FakeMode, FakeResponse};
 use crate::api::{Compare, Op, Store};
@@ -28,7 +28,8 @@ fn acquired(store: &Store, session: &Session) -> LockGuard {
 }
 
 fn keys(store: &Store) -> Vec<String> {
-    let kvs = store.range(KeyRange::prefix("l/")).serializable().wait().unwrap().kvs;
+    let kvs =
+        store.range(KeyRange::prefix(reserved("#lock/l/"))).serializable().wait().unwrap().kvs;
     kvs.iter().map(|kv| String::from_utf8_lossy(kv.key()).into_owned()).collect()
 }
 
@@ -39,7 +40,7 @@ fn the_key_is_in_a_directory_and_has_the_lease_in_its_name() {
     let session = open_session(&store);
     let guard = acquired(&store, &session);
     let kv = store.get(guard.key().clone()).wait().unwrap().kv.unwrap();
-    assert!(kv.key().starts_with(format!("l/{:x}-7-", session.lease().get()).as_bytes()));
+    assert!(kv.key().starts_with(&reserved(&format!("#lock/l/{:x}-7-", session.lease().get()))));
     assert_eq!((kv.lease(), kv.value()), (session.lease(), &b""[..]));
     assert_eq!((kv.create_revision(), kv.version()), (guard.token(), 1), "REC-6");
     assert!(store.lock("").acquire(&session).wait().unwrap_err().is_invalid());
@@ -227,7 +228,7 @@ fn release_returns_whether_the_lock_was_held() {
         let mut release = guard.release();
         assert!(!asked || poll_once(&mut release).is_some());
         drop(release);
-        assert_eq!(store.range(KeyRange::prefix("m/")).wait().unwrap().count, 0);
+        assert_eq!(store.range(KeyRange::prefix(reserved("#lock/m/"))).wait().unwrap().count, 0);
     }
 }
 
@@ -361,14 +362,13 @@ fn names_that_begin_alike_do_not_interfere() {
     assert!(store.semaphore("a", 3).try_acquire(&session).wait().unwrap().is_some());
 }
 
-/// REC-7: Applications may store data in the directory of a lock: see
-/// `docs/locks-and-elections.md`.
+/// REC-7: With etcd's layout, applications may store data in the directory of a lock.
 #[test]
 fn data_in_the_directory_blocks_no_entry() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     for _ in 0..2 {
-        let lock = store.lock("l");
+        let lock = store.lock("l").etcd_layout();
         let guard = lock.acquire(&session).wait_timeout(Duration::ZERO).unwrap();
         let data = ["l/shoes", "l/41", "l/2024-10-15", "l/read/5", "l/"];
         for key in data {
@@ -393,7 +393,7 @@ fn the_previous_entry_is_found_among_many_other_keys() {
     let sessions = [(); 2].map(|()| open_session(&store));
     let fill = |part: &str| {
         for at in 0..40 {
-            store.put(format!("l/{part}/{at}"), "").wait().unwrap();
+            store.put(reserved(&format!("#lock/l/{part}/{at}")), "").wait().unwrap();
         }
     };
     fill("older");
@@ -434,8 +434,8 @@ fn a_scoped_lock_is_within_its_prefix() {
     let session = open_session(&store);
     let scoped = store.scoped("t/");
     let guard = scoped.lock("l").acquire(&session).wait().unwrap();
-    assert!(guard.key().starts_with(b"l/"));
-    assert_eq!(store.range(KeyRange::prefix("t/l/")).wait().unwrap().count, 1);
+    assert!(guard.key().starts_with(&reserved("#lock/l/")));
+    assert_eq!(store.range(KeyRange::prefix(reserved("t/#lock/l/"))).wait().unwrap().count, 1);
     guard.store().txn().then(Op::put("k", "1")).wait().unwrap();
     assert!(store.get("t/k").wait().unwrap().kv.is_some());
     let _other = acquired(&store, &session);
@@ -449,7 +449,7 @@ fn etcd_clients_wait_in_the_same_queue() {
     let theirs = store.grant(secs(10)).wait().unwrap().id;
     let key = format!("l/{:x}", theirs.get());
     store.put(key.clone(), "").lease(theirs).wait().unwrap();
-    let mut ours = store.lock("l").acquire(&session);
+    let mut ours = store.lock("l").etcd_layout().acquire(&session);
     assert!(poll_once(&mut ours).is_none());
     store.delete(key).wait().unwrap();
     let _guard = notify_and_poll(&node, &mut ours).unwrap().unwrap();
@@ -481,11 +481,11 @@ fn a_session_of_another_node_is_refused() {
 fn an_adopted_lease_with_old_keys_finds_a_free_name() {
     let (_, store) = responding_node();
     let lease = store.grant(secs(10)).id(LeaseId::new(5)).wait().unwrap().id;
-    store.put("l/5-7-3", "").lease(lease).wait().unwrap();
+    store.put(reserved("#lock/l/5-7-3"), "").lease(lease).wait().unwrap();
     let session = store.session(secs(1)).lease(lease).wait().unwrap();
-    store.delete("l/5-7-3").wait().unwrap();
-    for name in ["l/5-7-4", "l/5-7-5", "l/5-7-6"] {
-        store.put(name, "").lease(lease).wait().unwrap();
+    store.delete(reserved("#lock/l/5-7-3")).wait().unwrap();
+    for name in ["5-7-4", "5-7-5", "5-7-6"] {
+        store.put(reserved(&format!("#lock/l/{name}")), "").lease(lease).wait().unwrap();
     }
     let waits = store.lock("l").acquire(&session).wait_timeout(Duration::ZERO);
     assert!(waits.unwrap_err().is_timeout(), "it waits after those entries");

@@ -1,6 +1,6 @@
 //! Read-write locks: several readers or one writer at a time.
 //!
-//! The readers have keys in `name/read/`, and the writers in `name/write/`. The two directories
+//! The readers have keys in the subdirectory `read/`, and the writers in `write/`. The two
 //! form one wait queue, whose entries are ordered by create revision. Readers and writers differ
 //! only in the entries that they wait for, so neither kind can starve the other.
 
@@ -10,9 +10,10 @@ mod tests;
 use bytes::Bytes;
 
 use super::guard::LockGuard;
-use super::wait_queue::{Blockers, ContenderQuery, Contenders, LockRule, Sharing, directory};
+use super::wait_queue::{Blockers, ContenderQuery, Contenders, LockRule, Sharing};
 use crate::api::call::Call;
-use crate::api::{Session, Store};
+use crate::api::{ReservedKind, Session, Store};
+use crate::coordination::name::ObjectName;
 use crate::error::Result;
 
 /// A distributed lock that several readers, or one writer, can hold at a time.
@@ -29,10 +30,6 @@ use crate::error::Result;
 /// [`Lock::acquire`](crate::lock::Lock::acquire). If a call is dropped or times out, the caller
 /// leaves the wait queue in the background.
 ///
-/// The keys of readers are under `name/read/`, and those of writers under `name/write/`. A lock, an
-/// election or a semaphore named `name/read` or `name/write` shares that wait queue, so do not use
-/// these names for them.
-///
 /// ```no_run
 /// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
 /// let stock = store.rw_lock("stock");
@@ -46,12 +43,12 @@ use crate::error::Result;
 #[derive(Clone, Debug)]
 pub struct RwLock {
     store: Store,
-    name: Bytes,
+    name: ObjectName,
 }
 
 impl RwLock {
     pub(crate) fn new(store: &Store, name: Bytes) -> Self {
-        Self { store: store.clone(), name }
+        Self { store: store.clone(), name: ObjectName::new(ReservedKind::RwLock, name) }
     }
 
     /// Acquires the lock for reading, after all earlier writers.
@@ -106,8 +103,6 @@ impl RwLock {
 
     /// Returns the directories of the readers and of the writers.
     fn directories(&self) -> Result<(Bytes, Bytes)> {
-        let parent = directory(&self.name)?;
-        let child = |name: &[u8]| [&parent[..], name].concat().into();
-        Ok((child(b"read/"), child(b"write/")))
+        Ok((self.name.key("read/")?, self.name.key("write/")?))
     }
 }

@@ -1,7 +1,7 @@
 use futures_executor::block_on;
 
 use crate::api::Op;
-use crate::api::tests::fake::stepping::{open_session, responding_node};
+use crate::api::tests::fake::stepping::{open_session, reserved, responding_node};
 use crate::mvcc::KeyRange;
 
 /// REC-36
@@ -10,13 +10,20 @@ fn readers_and_writers_have_separate_directories() {
     let (_, store) = responding_node();
     let (lock, session) = (store.scoped("s/").rw_lock("l"), open_session(&store));
     let reader = block_on(lock.read(&session)).unwrap();
-    assert!(reader.key().starts_with(b"l/read/") && !reader.is_lost());
+    assert!(reader.key().starts_with(&reserved("#rw-lock/l/read/")) && !reader.is_lost());
     assert!(block_on(lock.try_read(&session)).unwrap().is_some());
     assert!(block_on(lock.try_write(&session)).unwrap().is_none());
-    assert_eq!(block_on(store.range(KeyRange::prefix("s/l/read/"))).unwrap().count, 1, "HLP-1");
+    assert_eq!(
+        block_on(store.range(KeyRange::prefix(reserved("s/#rw-lock/l/read/")))).unwrap().count,
+        1,
+        "HLP-1"
+    );
     assert!(block_on(reader.release()).unwrap());
     let writer = block_on(lock.try_write(&session)).unwrap().unwrap();
-    assert!(writer.key().starts_with(b"l/write/") && format!("{writer:?}").contains("l/write/"));
+    assert!(
+        writer.key().starts_with(&reserved("#rw-lock/l/write/"))
+            && format!("{writer:?}").contains("l/write/")
+    );
     assert!(block_on(lock.try_read(&session)).unwrap().is_none());
     block_on(session.close()).unwrap();
     assert!(writer.is_lost());

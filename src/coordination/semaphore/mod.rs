@@ -17,9 +17,10 @@ mod tests;
 use bytes::Bytes;
 
 use super::guard::LockGuard;
-use super::wait_queue::{Blockers, ContenderQuery, Contenders, LockRule, Sharing, directory};
+use super::wait_queue::{Blockers, ContenderQuery, Contenders, LockRule, Sharing};
 use crate::api::call::Call;
-use crate::api::{Session, Store};
+use crate::api::{ReservedKind, Session, Store};
+use crate::coordination::name::ObjectName;
 use crate::error::{Error, Result};
 
 /// A distributed semaphore: a lock that a limited number of callers can hold at a time.
@@ -48,13 +49,13 @@ use crate::error::{Error, Result};
 #[derive(Clone, Debug)]
 pub struct Semaphore {
     store: Store,
-    name: Bytes,
+    name: ObjectName,
     permits: usize,
 }
 
 impl Semaphore {
     pub(crate) fn new(store: &Store, name: Bytes, permits: usize) -> Self {
-        Self { store: store.clone(), name, permits }
+        Self { store: store.clone(), name: ObjectName::new(ReservedKind::Semaphore, name), permits }
     }
 
     /// Acquires a permit, after waiting until one is free.
@@ -101,6 +102,6 @@ impl Semaphore {
         if permits == 0 {
             return Err(Error::invalid("the number of permits is 0: it must be at least 1"));
         }
-        Ok(LockRule::new(&self.store, directory(&self.name)?, Blockers::Permits(permits)))
+        Ok(LockRule::new(&self.store, self.name.directory()?, Blockers::Permits(permits)))
     }
 }

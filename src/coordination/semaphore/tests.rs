@@ -1,6 +1,6 @@
 use futures_executor::block_on;
 
-use crate::api::tests::fake::stepping::{notify_and_poll, open_session, responding_node};
+use crate::api::tests::fake::stepping::{notify_and_poll, open_session, reserved, responding_node};
 use crate::api::{Op, Store};
 use crate::coordination::LockGuard;
 use crate::coordination::wait_queue::MAX_WATCHED_KEYS;
@@ -9,7 +9,7 @@ use crate::sync::wake_signal::WakeSignal;
 use crate::time::Instant;
 
 fn count(store: &Store) -> u64 {
-    block_on(store.range(KeyRange::prefix("s/"))).unwrap().count
+    block_on(store.range(KeyRange::prefix(reserved("#semaphore/s/")))).unwrap().count
 }
 
 #[test]

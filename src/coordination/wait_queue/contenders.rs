@@ -5,9 +5,10 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::view::WaitQueueReader;
-use super::{ReadMode, Selection, directory};
+use super::{ReadMode, Selection};
 use crate::api::call::{Call, CallContext};
 use crate::api::{KeyValue, Store, member_names};
+use crate::coordination::name::ObjectName;
 use crate::error::Result;
 use crate::ids::{LeaseId, NodeId, Revision};
 
@@ -69,27 +70,30 @@ pub(in crate::coordination) enum Sharing {
 }
 
 impl Sharing {
-    /// Returns the maximum number of holders among sorted entries. `readers` is their directory.
-    pub(super) fn holders(self, entries: &[KeyValue], readers: &[u8]) -> usize {
+    /// Returns the maximum number of holders among sorted entries.
+    pub(super) fn holders(self, entries: &[KeyValue]) -> usize {
         match self {
             Self::Permits(permits) => permits,
-            Self::ReadWrite => {
-                entries.iter().take_while(|kv| kv.key().starts_with(readers)).count().max(1)
-            }
+            Self::ReadWrite => entries.iter().take_while(|kv| is_reader(kv)).count().max(1),
         }
     }
+}
+
+/// Returns whether an entry of a read-write lock is that of a reader.
+pub(super) fn is_reader(kv: &KeyValue) -> bool {
+    kv.key().rsplit(|byte| *byte == b'/').nth(1) == Some(b"read")
 }
 
 /// Reads the holders and the waiters of the lock with a name.
 #[derive(Clone)]
 pub(in crate::coordination) struct ContenderQuery {
     store: Store,
-    name: Bytes,
+    name: ObjectName,
     sharing: Sharing,
 }
 
 impl ContenderQuery {
-    pub(in crate::coordination) fn new(store: &Store, name: &Bytes, sharing: Sharing) -> Self {
+    pub(in crate::coordination) fn new(store: &Store, name: &ObjectName, sharing: Sharing) -> Self {
         Self { store: store.clone(), name: name.clone(), sharing }
     }
 
@@ -106,11 +110,9 @@ impl ContenderQuery {
     }
 
     async fn read(&self, mode: ReadMode<'_>, context: &CallContext) -> Result<Contenders> {
-        let parent = directory(&self.name)?;
-        let child = |name: &[u8]| Bytes::from([&parent[..], name].concat());
         let directories = match self.sharing {
-            Sharing::Permits(_) => vec![parent],
-            Sharing::ReadWrite => vec![child(b"read/"), child(b"write/")],
+            Sharing::Permits(_) => vec![self.name.directory()?],
+            Sharing::ReadWrite => vec![self.name.key("read/")?, self.name.key("write/")?],
         };
         let queries: Vec<_> = directories.iter().map(|it| (it, Selection::All)).collect();
         let view =
@@ -119,7 +121,7 @@ impl ContenderQuery {
         // Otherwise a writer could be listed without a reader that has entered before it.
         entries.retain(|kv| kv.create_revision() <= view.revision);
         entries.sort_by_key(KeyValue::create_revision);
-        let holders = self.sharing.holders(&entries, &directories[0]);
+        let holders = self.sharing.holders(&entries);
         let mut holders_first: Vec<Contender> = entries.iter().map(Contender::new).collect();
         let members = holders_first.iter().filter_map(|contender| contender.member).collect();
         let names = member_names(context, members).await?;

@@ -22,9 +22,10 @@ use super::{
 };
 use crate::api::call::{Call, CallContext};
 use crate::api::{
-    Compare, Event, Header, KeyAge, KeyDeletion, KeyRange, KeyValue, Op, Store, TrackedTxn,
-    TxnResponse, run_fenced,
+    Compare, Event, Header, KeyAge, KeyDeletion, KeyRange, KeyValue, Op, ReservedKey, Store,
+    TrackedTxn, TxnResponse, run_fenced,
 };
+use crate::coordination::name::ObjectName;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
 
@@ -53,7 +54,7 @@ const MAX_OLDEST_KEYS: usize = 1024;
 pub struct LeasedKey {
     /// The member that has responded, and its revision when the key was first.
     pub header: Header,
-    /// The name, "/", and the lease in lower-case hexadecimal.
+    /// The key. It ends with "/" and the lease in lower-case hexadecimal.
     pub key: Bytes,
     /// The create revision of the key, which is the fencing token.
     pub create_revision: Revision,
@@ -76,7 +77,7 @@ struct LeasedEntry {
 /// If the entry exists already, the call keeps its position. `value` then replaces its value.
 pub(in crate::coordination) fn wait_with_lease(
     store: &Store,
-    name: &Bytes,
+    name: &ObjectName,
     lease: LeaseId,
     value: Option<Bytes>,
 ) -> Call<LeasedKey> {
@@ -232,9 +233,12 @@ fn put(key: &Bytes, lease: LeaseId, value: Option<Bytes>) -> Op {
 }
 
 fn lost_error(key: &Bytes) -> Error {
+    let key = match ReservedKey::parse(key) {
+        Some(reserved) => format!("for {reserved}"),
+        None => format!("\"{}\"", key.escape_ascii()),
+    };
     let text = format!(
-        "the key \"{}\" is gone or no longer attached to its lease: check the lease, and retry",
-        key.escape_ascii()
+        "the key {key} is gone or no longer attached to its lease: check the lease, and retry"
     );
     Error::new(ErrorKind::Lost, text)
 }

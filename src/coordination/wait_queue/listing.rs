@@ -5,13 +5,14 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use super::contenders::is_reader;
 use super::{Contender, Sharing, entry_suffix};
-use crate::api::KeyValue;
+use crate::api::{KeyValue, ReservedKey, ReservedKind};
 
 /// What a [`Contender`] holds or waits for, as far as its key shows that.
 ///
-/// An election whose candidates have neither a value nor a priority looks like a lock. A lock whose
-/// name ends with `/read` or `/write` looks like a read-write lock.
+/// With [etcd's layout](crate::lock::Lock::etcd_layout), an election whose candidates have neither
+/// a value nor a priority looks like a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ContenderKind {
@@ -47,12 +48,13 @@ pub(crate) fn list_contenders(
     entries: Vec<KeyValue>,
     visit: &mut dyn FnMut(&Bytes, ContenderKind, bool, Contender),
 ) {
-    // A lock and a read-write lock can have the same name.
-    let mut queues: BTreeMap<(Bytes, bool), Vec<KeyValue>> = BTreeMap::new();
+    let mut queues: BTreeMap<(Bytes, Bytes), Vec<KeyValue>> = BTreeMap::new();
     for kv in entries {
-        let Some((name, kind)) = classify(&kv) else { continue };
-        let is_read_write = matches!(kind, ContenderKind::Reader | ContenderKind::Writer);
-        queues.entry((name, is_read_write)).or_default().push(kv);
+        let Some((name, _)) = classify(&kv) else { continue };
+        // Different kinds can have the same name, and so can different scopes with their prefixes.
+        let rest = ReservedKey::parse(kv.key()).map_or(kv.key().len(), |key| key.rest.len());
+        let directory = Bytes::copy_from_slice(&kv.key()[..kv.key().len() - rest]);
+        queues.entry((name, directory)).or_default().push(kv);
     }
     for ((name, _), mut entries) in queues {
         entries.sort_by_key(KeyValue::create_revision);
@@ -63,25 +65,29 @@ pub(crate) fn list_contenders(
             ContenderKind::Barrier => Sharing::Permits(entries.len()),
             ContenderKind::Lock | ContenderKind::Election => Sharing::Permits(1),
         };
-        let holders = sharing.holders(&entries, &[&name[..], b"/read/"].concat());
+        let holders = sharing.holders(&entries);
         for (nth, (kv, kind)) in entries.iter().zip(kinds).enumerate() {
             visit(&name, kind, nth < holders, Contender::new(kv));
         }
     }
 }
 
-/// Returns the name and the kind of an entry, or `None` if its key has no directory.
+/// Returns the name and the kind of an entry, or `None` if it contends for nothing.
 fn classify(kv: &KeyValue) -> Option<(Bytes, ContenderKind)> {
-    let directory = &kv.key()[..kv.key().iter().rposition(|byte| *byte == b'/')?];
-    let parent = |child: &[u8], kind| Some((directory.strip_suffix(child)?, kind));
-    let suffix = entry_suffix(kv);
-    let (name, kind) = match suffix.map(str::parse) {
-        Some(Ok(permits)) => parent(b"/waiters", ContenderKind::Barrier)
-            .unwrap_or((directory, ContenderKind::Semaphore(permits))),
-        None if kv.value().is_empty() => parent(b"/read", ContenderKind::Reader)
-            .or_else(|| parent(b"/write", ContenderKind::Writer))
-            .unwrap_or((directory, ContenderKind::Lock)),
-        _ => (directory, ContenderKind::Election),
+    let Some(key) = ReservedKey::parse(kv.key()) else {
+        let name = &kv.key()[..kv.key().iter().rposition(|byte| *byte == b'/')?];
+        let is_lock = entry_suffix(kv).is_none() && kv.value().is_empty();
+        let kind = if is_lock { ContenderKind::Lock } else { ContenderKind::Election };
+        return Some((Bytes::copy_from_slice(name), kind));
     };
-    Some((Bytes::copy_from_slice(name), kind))
+    let kind = match key.kind {
+        ReservedKind::Lock => ContenderKind::Lock,
+        ReservedKind::RwLock if is_reader(kv) => ContenderKind::Reader,
+        ReservedKind::RwLock => ContenderKind::Writer,
+        ReservedKind::Semaphore => ContenderKind::Semaphore(entry_suffix(kv)?.parse().ok()?),
+        ReservedKind::Election => ContenderKind::Election,
+        ReservedKind::DoubleBarrier => ContenderKind::Barrier,
+        ReservedKind::Barrier | ReservedKind::Queue => return None,
+    };
+    Some(([key.scope, &key.name].concat().into(), kind))
 }

@@ -24,8 +24,8 @@
 //!
 //! - Two entries never have the same key: its name contains the lease, the member or the client,
 //!   and a number that these use only once. So a late deletion cannot delete the key of another
-//!   entry. The key layout is that of etcd, except for the part of the name after the lease. Only
-//!   create revisions decide the order, so etcd clients can wait in the same queue.
+//!   entry. The name of an entry of etcd's clients ends after the lease. Only create revisions
+//!   decide the order, so these clients can wait in a queue that has etcd's layout (`name.rs`).
 //! - Entries do not wait for other keys in the directory ([`is_wait_queue_entry`]). If a client
 //!   overwrites the key of an entry without setting its lease, the entry leaves the queue, and its
 //!   holder detects that.
@@ -51,7 +51,7 @@ mod view;
 #[cfg(test)]
 mod tests;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
 pub(super) use self::changes::WaitQueueChanged;
 pub use self::contenders::{Contender, Contenders};
@@ -66,7 +66,8 @@ pub(super) use self::rule::{Blockers, LockRule};
 use self::view::WaitQueueReader;
 pub(super) use self::view::{ReadMode, Selection, key_range};
 use crate::api::{KeyRange, KeyValue, Store, is_entry_name};
-use crate::error::{Error, Result};
+use crate::coordination::name::ObjectName;
+use crate::error::Result;
 use crate::ids::Revision;
 
 /// A wait queue: a directory of keys in a store.
@@ -78,12 +79,9 @@ pub(super) struct WaitQueue {
 }
 
 impl WaitQueue {
-    /// Returns the wait queue `name`, whose directory is the name followed by "/".
-    ///
-    /// Different names have different directories, even if one name is a prefix of the other. Fails
-    /// if the name is empty.
-    pub(super) fn new(store: &Store, name: &Bytes) -> Result<Self> {
-        Ok(Self { store: store.clone(), directory: directory(name)? })
+    /// Returns the wait queue in the directory of `name`. Fails if the name is empty.
+    pub(super) fn new(store: &Store, name: &ObjectName) -> Result<Self> {
+        Ok(Self { store: store.clone(), directory: name.directory()? })
     }
 
     pub(super) fn range(&self) -> KeyRange {
@@ -96,17 +94,6 @@ impl WaitQueue {
         let view = reader.read(&[(&self.directory, Selection::First)]).await?;
         Ok((view.revision, view.into_entries().pop()))
     }
-}
-
-/// Returns the directory of the wait queue `name`. Fails if the name is empty.
-pub(super) fn directory(name: &Bytes) -> Result<Bytes> {
-    if name.is_empty() {
-        return Err(Error::invalid("the name is empty: a name has at least one byte"));
-    }
-    let mut directory = BytesMut::with_capacity(name.len() + 1);
-    directory.put_slice(name);
-    directory.put_u8(b'/');
-    Ok(directory.freeze())
 }
 
 /// Returns whether a key is an entry of the wait queue in `directory`, and not other data.

@@ -8,7 +8,9 @@ use bytes::Bytes;
 
 use super::is_wait_queue_entry;
 use crate::api::call::CallContext;
-use crate::api::{KeyRange, KeyValue, Op, OpResponse, Order, RangeResponse, SortBy, Store};
+use crate::api::{
+    KeyRange, KeyValue, Op, OpResponse, Order, RangeResponse, ReservedKey, SortBy, Store,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
 
@@ -151,10 +153,11 @@ fn check_key_count(directory: &[u8], count: u64) -> Result<()> {
     if count <= MAX_KEYS as u64 {
         return Ok(());
     }
-    let name = directory.escape_ascii();
+    let name = ReservedKey::parse(directory)
+        .map_or_else(|| format!("\"{}\"", directory.escape_ascii()), |key| key.to_string());
     let text = format!(
-        "too many keys below \"{name}\": {count} (limit {MAX_KEYS}): give the lock or election a \
-         name that is not a prefix of other keys"
+        "too many keys below {name}: {count} (limit {MAX_KEYS}): let fewer callers wait, and \
+         store no data there"
     );
     Err(Error::new(ErrorKind::TooLarge, text))
 }

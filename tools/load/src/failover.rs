@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate::election::Leadership;
-use quorate::{KeyRange, Session, Store};
+use quorate::{Session, Store};
 
 use crate::BoxResult;
 use crate::bench::Bench;
@@ -51,10 +51,9 @@ fn start_candidates(stores: Vec<Store>) -> BoxResult<Receiver<quorate::Result<In
             done.send(lead_and_write(&store)).ok();
         });
     }
-    let candidates =
-        || any_store.range(KeyRange::prefix(format!("{ELECTION}/"))).count_only().wait();
+    let election = any_store.election(ELECTION);
     let end = Instant::now() + FAILOVER_TIMEOUT;
-    while usize::try_from(candidates()?.count)? != waiting + 1 {
+    while election.contenders().wait()?.waiters.len() != waiting {
         if Instant::now() > end {
             return Err(
                 format!("not all candidates were waiting after {FAILOVER_TIMEOUT:?}").into()

@@ -23,7 +23,8 @@ impl Election for Services {
         self.check_size(request.get_ref()).map_err(EtcdError::without_code)?;
         let caller = self.caller(&request);
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
-        let campaign = |it: &Store, lease| it.election(&name).campaign_with_lease(lease, &value);
+        let campaign =
+            |it: &Store, lease| it.election(&name).etcd_layout().campaign_with_lease(lease, &value);
         let elected = self.wait_in_queue(caller, &name, lease, campaign).await;
         let elected = elected.and_then(|elected| elected.ok_or(EtcdError::ElectionNotLeader));
         let (lease, elected) = elected.map_err(EtcdError::without_code)?;

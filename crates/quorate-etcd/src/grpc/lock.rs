@@ -18,7 +18,9 @@ impl Lock for Services {
     async fn lock(&self, request: Request<pb::LockRequest>) -> RpcResult<pb::LockResponse> {
         let (caller, request) = (self.caller(&request), request.into_inner());
         self.check_size(&request).map_err(EtcdError::without_code)?;
-        let acquire = |store: &Store, lease| store.lock(&request.name).acquire_with_lease(lease);
+        let acquire = |store: &Store, lease| {
+            store.lock(&request.name).etcd_layout().acquire_with_lease(lease)
+        };
         let held = self.wait_in_queue(caller, &request.name, request.lease, acquire).await;
         let held = held.and_then(|held| held.ok_or(EtcdError::SessionExpired));
         let (_, held) = held.map_err(EtcdError::without_code)?;

@@ -1,7 +1,7 @@
 //! Checks locks and the other primitives that use a wait queue against the reference model.
 //!
 //! ```text
-//!   revision   wait queue k/locks/0/               fenced key k/fenced/k/locks/0
+//!   revision   wait queue                          fenced key
 //!   8          entry 8 created: it is first
 //!   9                                              written with token 8
 //!   12         entry 12 created: it waits
@@ -25,23 +25,36 @@ use super::model::{Change, Model};
 use crate::checker::CheckOutcome;
 use quorate::Revision;
 
-/// The name of a wait queue. The keys of its entries begin with the name and "/".
+/// The scope of all locks, elections and barriers of the workloads.
+pub const HOLDER_SCOPE: &str = "k/";
+
+/// Returns the prefix of the reserved keys of a kind, such as "lock".
+pub fn reserved_prefix(kind: &str) -> Bytes {
+    [HOLDER_SCOPE.as_bytes(), b"\xffquorate/", kind.as_bytes(), b"/"].concat().into()
+}
+
+/// The full name of a wait queue. The keys of its entries begin with the name and "/".
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueueName(pub Bytes);
 
 impl QueueName {
+    /// Returns the full name for a name without "/" in [`HOLDER_SCOPE`].
+    pub fn reserved(kind: &str, name: &str) -> Self {
+        Self([&reserved_prefix(kind)[..], name.as_bytes()].concat().into())
+    }
+
     /// Derives a name from `outer` and a revision. No real wait queue has such a name.
     pub fn of(outer: &[u8], separator: char, revision: Revision) -> Self {
         Self([outer, format!("{separator}{revision}").as_bytes()].concat().into())
     }
 
-    fn directory(&self) -> Bytes {
+    pub fn directory(&self) -> Bytes {
         [&self.0[..], b"/"].concat().into()
     }
 
     /// Returns the key that the holders write through their fenced handles.
     pub fn fenced_key(&self) -> Bytes {
-        [b"k/fenced/", &self.0[..]].concat().into()
+        format!("k/fenced/{}", self.0.escape_ascii()).into()
     }
 }
 

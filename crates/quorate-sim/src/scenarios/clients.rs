@@ -12,6 +12,7 @@ use quorate::queue::JobState;
 use quorate::watch::WatchUpdate;
 use quorate::{Access, Config, KeyRange, LeaseId, Op, Revision, Store};
 
+const LOCK_KEYS: &[u8] = b"\xffquorate/lock/l/";
 const SECOND: Duration = Duration::from_secs(1);
 
 impl Scenario {
@@ -66,7 +67,7 @@ impl Scenario {
         receiver.try_recv().unwrap()
     }
 
-    fn count(&self, prefix: &'static str) -> usize {
+    fn count(&self, prefix: impl quorate::IntoBytes) -> usize {
         self.wait(self.store(&self.leader).range(KeyRange::prefix(prefix))).unwrap().kvs.len()
     }
 
@@ -234,7 +235,7 @@ fn the_entry_of_a_dropped_call_is_deleted_although_it_arrives_late() {
     let acquire = store.lock("l").acquire(&session).timeout(SECOND / 2);
     assert!(scenario.wait(acquire).unwrap_err().is_timeout());
     scenario.run(SECOND * 6);
-    assert_eq!((scenario.count("l/"), session.is_lost()), (0, false));
+    assert_eq!((scenario.count(LOCK_KEYS), session.is_lost()), (0, false));
 }
 
 #[test]
@@ -247,9 +248,9 @@ fn a_dead_client_loses_its_locks_and_claims() {
     let _claim = scenario.wait(store.queue("jobs").claim(&session)).unwrap();
     scenario.cluster.crash_client("worker").unwrap();
     scenario.run(session.ttl() - SECOND);
-    assert!(guard.is_lost() && scenario.count("l/") == 1, "a broken link revokes nothing");
+    assert!(guard.is_lost() && scenario.count(LOCK_KEYS) == 1, "a broken link revokes nothing");
     scenario.run(SECOND * 2);
-    assert_eq!(scenario.count("l/"), 0);
+    assert_eq!(scenario.count(LOCK_KEYS), 0);
     let job = scenario.wait(scenario.store("a").queue("jobs").info("job")).unwrap().unwrap();
     assert!(job.state != JobState::Claimed && job.failures == 1, "{job:?}");
 }

@@ -36,7 +36,9 @@ fn two_dropped_calls_of_one_lease_leave_no_key() {
     let _guard = scenario.lock(other, &other_session);
     let store = scenario.store(one);
     let acquire = || store.lock("l").acquire_with_lease(own_session.lease());
-    let count_keys = || scenario.wait(store.range(KeyRange::prefix("l/"))).unwrap().count;
+    let count_keys = || {
+        scenario.wait(store.range(KeyRange::prefix(b"\xffquorate/lock/l/".to_vec()))).unwrap().count
+    };
     let mut earlier = acquire();
     for _ in 0..2 {
         assert!(poll_once(&mut earlier).is_pending());

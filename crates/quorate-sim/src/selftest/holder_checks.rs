@@ -19,7 +19,7 @@ use crate::check::barrier::{self, BarrierRound, BarrierRounds};
 use crate::check::election::{ObservedLeader, ObserverHistory};
 use crate::check::jobs::JobCalls;
 use crate::check::lease::{LeaseChecker, Leases, Reliance};
-use crate::check::lock::{HoldMode, QueueName, WaitQueues};
+use crate::check::lock::{HoldMode, QueueName, WaitQueues, reserved_prefix};
 use crate::check::model::Model;
 use crate::check::replay::SharedReplay;
 use crate::cluster::Cluster;
@@ -31,8 +31,8 @@ use crate::rng::SimRng;
 use quorate::internals::{Instant, LeaseFilter, NodeCore, RaftRole};
 use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Term};
 
-/// The prefixes of all entries in wait queues. No other keys have these prefixes.
-const WAIT_QUEUE_PREFIXES: [&str; 4] = ["k/locks/", "k/roles/", "k/rwlock/", "k/permits/"];
+/// The kinds whose keys are all entries of wait queues.
+const WAIT_QUEUE_KINDS: [&str; 4] = ["lock", "election", "rw-lock", "semaphore"];
 
 /// The checks that all clients with leases share. Cheap to clone.
 #[derive(Clone)]
@@ -300,8 +300,9 @@ impl HolderChecks {
     /// Returns a key that is in a wait queue at the newest revision.
     pub(crate) fn find_queue_entry(&self) -> Option<String> {
         let model = &self.replay.lock().model;
-        let mut waiting = WAIT_QUEUE_PREFIXES.iter().filter_map(|queue| {
-            let first = model.live(&KeyRange::prefix(*queue), model.revision()).next();
+        let mut waiting = WAIT_QUEUE_KINDS.iter().filter_map(|kind| {
+            let first =
+                model.live(&KeyRange::prefix(reserved_prefix(kind)), model.revision()).next();
             first.map(|kv| kv.key.escape_ascii().to_string())
         });
         waiting.next()

@@ -11,7 +11,7 @@ use crate::Fallible;
 fn access(client: &str) -> Option<Access> {
     let work = KeyRange::prefix("work/");
     match client {
-        "worker" => Some(Access::none().read_write(work)),
+        "worker" => Some(Access::none().read_write(work).lock("work/lock")),
         "producer" => Some(Access::none().read(work).write(KeyRange::prefix("work/jobs"))),
         _ => None,
     }

@@ -37,7 +37,16 @@ pub(crate) fn notify_and_poll<F: Future + Unpin>(
     poll_once(future)
 }
 
+/// Returns all keys, with `#` for the marker of reserved keys.
 pub(crate) fn all_keys(store: &Store) -> Vec<String> {
     let all = store.range(KeyRange::all()).serializable().wait().unwrap();
-    all.kvs.iter().map(|kv| String::from_utf8_lossy(kv.key()).into_owned()).collect()
+    all.kvs
+        .iter()
+        .map(|kv| kv.key().escape_ascii().to_string().replace("\\xffquorate/", "#"))
+        .collect()
+}
+
+/// Returns the key for a text with `#` for the marker of reserved keys.
+pub(crate) fn reserved(text: &str) -> Vec<u8> {
+    text.split('#').map(str::as_bytes).collect::<Vec<_>>().join(&b"\xffquorate/"[..])
 }

@@ -10,15 +10,18 @@ fn other_keys_in_the_directory_are_no_participants() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let barrier = store.double_barrier("d", 2);
-    // The ready key of this barrier is `d/waiters/ready`, next to the participants of `d`.
     let other = store.double_barrier("d/waiters", 1);
     drop(block_on(other.enter(&session)).unwrap());
     for _ in 0..2 {
         let mut first = barrier.enter(&session);
         assert!(notify_and_poll(&node, &mut first).is_none(), "one participant of two");
         // Add other keys, with and without a lease.
-        store.put("d/waiters/note", "").wait().unwrap();
-        store.put("d/waiters/owned", "").lease(session.lease()).wait().unwrap();
+        store.put(reserved("#double-barrier/d/waiters/note"), "").wait().unwrap();
+        store
+            .put(reserved("#double-barrier/d/waiters/owned"), "")
+            .lease(session.lease())
+            .wait()
+            .unwrap();
         let second = block_on(barrier.enter(&session)).unwrap();
         let first = notify_and_poll(&node, &mut first).unwrap().unwrap();
         let mut leaving = [first, second].map(BarrierGuard::leave);
@@ -26,7 +29,8 @@ fn other_keys_in_the_directory_are_no_participants() {
         leaving.reverse();
         leaving.iter_mut().for_each(|it| assert!(notify_and_poll(&node, it).unwrap().unwrap()));
     }
-    let left = ["d/waiters/note", "d/waiters/owned", "d/waiters/ready"];
+    let left = ["d%2Fwaiters/ready", "d/waiters/note", "d/waiters/owned"]
+        .map(|key| format!("#double-barrier/{key}"));
     assert_eq!(all_keys(&store), left, "the ready key of the barrier itself is deleted");
 }
 

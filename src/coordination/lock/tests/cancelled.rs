@@ -142,12 +142,12 @@ fn a_key_that_existed_before_stays() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let number = node.revision().get() + 1;
-    let name = format!("l/{:x}-7-{number:x}", session.lease().get());
+    let name = reserved(&format!("#lock/l/{:x}-7-{number:x}", session.lease().get()));
     store.put(name.clone(), "").lease(session.lease()).wait().unwrap();
     node.set_response(FakeResponse::UnknownOutcome);
     assert!(store.lock("l").acquire(&session).wait().unwrap_err().is_unknown());
     node.set_response(FakeResponse::Normal);
-    assert_eq!(keys(&store), [name], "the attempt used the same name");
+    assert_eq!(keys(&store), [String::from_utf8_lossy(&name)], "the attempt used the same name");
     // The next attempt uses another name.
     let mut next = store.lock("l").acquire(&session);
     assert!(poll_once(&mut next).is_none());

@@ -1,7 +1,7 @@
 //! How waiting tasks learn that an entry is lost or that it is their turn.
 
 use crate::api::tests::fake::stepping::{
-    notify_and_poll, open_session, poll_once, responding_node,
+    notify_and_poll, open_session, poll_once, reserved, responding_node,
 };
 use crate::api::tests::fake::{FakeMode, FakeResponse};
 use crate::error::ErrorKind;
@@ -43,7 +43,8 @@ fn a_key_that_loses_its_lease_is_lost() {
     assert!(notify_and_poll(&node, &mut second).is_none());
     let mut lost = guard.lost();
     assert!(notify_and_poll(&node, &mut lost).is_none());
-    let of_second = store.range(KeyRange::prefix("l/")).wait().unwrap().kvs[1].clone();
+    let of_second =
+        store.range(KeyRange::prefix(reserved("#lock/l/"))).wait().unwrap().kvs[1].clone();
     let again = store.put(of_second.key().to_vec(), "again").lease(session.lease());
     again.wait().unwrap();
     assert!(
@@ -108,6 +109,6 @@ fn a_candidate_enters_again_after_an_unknown_outcome() {
     drop(notify_and_poll(&node, &mut third).unwrap().unwrap());
     let leads = notify_and_poll(&node, &mut second).unwrap().unwrap();
     assert_eq!(store.election("e").leader().wait().unwrap().unwrap().token, leads.token());
-    let left = store.range(KeyRange::prefix("e/")).wait().unwrap().count;
+    let left = store.range(KeyRange::prefix(reserved("#election/e/"))).wait().unwrap().count;
     assert_eq!(left, 1, "no key of an earlier entry");
 }

@@ -2,6 +2,7 @@
 //!
 //! A released lock or permit must leave no key in the store, even while its session still exists.
 
+use crate::check::lock::HOLDER_SCOPE;
 use crate::cluster::Cluster;
 use crate::failure::Failure;
 use crate::selftest::holder_checks::HolderChecks;
@@ -24,17 +25,17 @@ pub(super) fn check_cleanup(
     other: &Participant,
 ) -> Result<(), Failure> {
     let wait_timeout = settings.election * 2;
-    let Participant { store, session } = one;
-    let lock = cluster.block_on(store.lock("k/locks/0").acquire(session))?;
-    let wait = other.store.lock("k/locks/0").acquire(&other.session).timeout(wait_timeout);
-    expect_timeout(cluster, "k/locks/0", &lock, cluster.block_on(wait)?);
-    let write = cluster.block_on(store.rw_lock("k/rwlock/0").write(session))?;
-    let wait = other.store.rw_lock("k/rwlock/0").read(&other.session).timeout(wait_timeout);
-    expect_timeout(cluster, "k/rwlock/0", &write, cluster.block_on(wait)?);
-    let permit = cluster.block_on(store.semaphore("k/permits/0", 1).acquire(session))?;
-    let wait =
-        other.store.semaphore("k/permits/0", 1).acquire(&other.session).timeout(wait_timeout);
-    expect_timeout(cluster, "k/permits/0", &permit, cluster.block_on(wait)?);
+    let [store, other_store] = [one, other].map(|it| it.store.scoped(HOLDER_SCOPE));
+    let session = &one.session;
+    let lock = cluster.block_on(store.lock("0").acquire(session))?;
+    let wait = other_store.lock("0").acquire(&other.session).timeout(wait_timeout);
+    expect_timeout(cluster, "the lock", &lock, cluster.block_on(wait)?);
+    let write = cluster.block_on(store.rw_lock("0").write(session))?;
+    let wait = other_store.rw_lock("0").read(&other.session).timeout(wait_timeout);
+    expect_timeout(cluster, "the read-write lock", &write, cluster.block_on(wait)?);
+    let permit = cluster.block_on(store.semaphore("0", 1).acquire(session))?;
+    let wait = other_store.semaphore("0", 1).acquire(&other.session).timeout(wait_timeout);
+    expect_timeout(cluster, "the semaphore", &permit, cluster.block_on(wait)?);
     // Two guards are dropped, and one is released explicitly.
     drop((lock, permit));
     if let Ok(write) = write {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::cleanup::Participant;
+use crate::check::lock::{HOLDER_SCOPE, QueueName};
 use crate::cluster::Cluster;
 use crate::failure::Failure;
 use crate::selftest::holder_checks::HolderChecks;
@@ -67,7 +68,7 @@ pub(super) fn check_barrier(
     settings: &RunSettings,
     participants: &[Participant],
 ) -> Result<(), Failure> {
-    const NAME: &str = "k/gates/probe";
+    const NAME: &str = "probe";
     let Some(Participant { store, .. }) = participants.first() else { return Ok(()) };
     if !cluster.block_on(store.barrier(NAME).hold())?.is_ok_and(|is_created| is_created) {
         cluster.fail("REC-37: a new barrier could not be held without a fault");
@@ -89,7 +90,7 @@ pub(super) fn check_double_barrier(
     settings: &RunSettings,
     participants: &[Participant],
 ) -> Result<(), Failure> {
-    const NAME: &str = "k/parties/probe";
+    const NAME: &str = "probe";
     let Some((Participant { store: last, session }, others)) = participants.split_last() else {
         return Ok(());
     };
@@ -130,7 +131,7 @@ pub(super) fn check_priority(
     one: &Participant,
     other: &Participant,
 ) -> Result<(), Failure> {
-    const NAME: &str = "k/roles/probe";
+    const NAME: &str = "probe";
     let elected = ConcurrentCalls::new(cluster);
     elected.start(one.store.election(NAME).campaign(&one.session, "first"));
     elected.expect_returned(settings, 1, "REC-16: campaigning as the only candidate")?;
@@ -169,7 +170,7 @@ pub(super) fn check_observers(
 ) -> Result<(), Failure> {
     let Participant { store, session } = participant;
     for name in election_names() {
-        let election = store.election(name.clone());
+        let election = store.scoped(HOLDER_SCOPE).election(name.clone());
         match cluster.block_on(election.campaign(session, "probe"))? {
             Ok(leadership) => {
                 check_observed(cluster, settings, checks, &name, &election)?;
@@ -197,9 +198,9 @@ fn check_observed(
             return Ok(());
         }
     };
-    let directory = format!("{name}/");
+    let directory = QueueName::reserved("election", name).directory();
     let unseen = retry_until_none(cluster, settings, || {
-        checks.find_lagging_observer(directory.as_bytes(), &leadership)
+        checks.find_lagging_observer(&directory, &leadership)
     })?;
     unseen.into_iter().for_each(|message| cluster.fail(message));
     Ok(())

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::queue::WaitingClient;
 use super::request::MAX_WAIT;
 use super::{Endpoint, HeldSession, Holder};
-use crate::check::lock::QueueName;
+use crate::check::lock::{HOLDER_SCOPE, QueueName};
 use crate::coverage::RarePath;
 use crate::selftest::holder_checks::Guard;
 use crate::selftest::workload::waker::with_timeout;
@@ -17,11 +17,10 @@ use quorate::barrier::{Barrier, BarrierGuard};
 /// The number of barriers of each kind.
 const BARRIERS_PER_KIND: u64 = 2;
 
-/// The prefix of the names of all barriers that are not double barriers.
-const BARRIER_PREFIX: &[u8] = b"k/gates/";
-
-fn barrier_handle(member: &Endpoint, name: &Bytes) -> Barrier {
-    member.store.scoped("k/").barrier(name.slice(2..))
+/// Returns the barrier with this key.
+fn barrier_handle(member: &Endpoint, key: &Bytes) -> Barrier {
+    let name = key.rsplit(|byte| *byte == b'/').nth(1).expect("the key is in a directory");
+    member.store.scoped(HOLDER_SCOPE).barrier(name.to_vec())
 }
 
 impl Holder {
@@ -31,9 +30,8 @@ impl Holder {
             held.has_waited = true;
             return self.use_double_barrier(held).await;
         }
-        let name = [BARRIER_PREFIX, self.rng.below(BARRIERS_PER_KIND).to_string().as_bytes()]
-            .concat()
-            .into();
+        let name = QueueName::reserved("barrier", &self.rng.below(BARRIERS_PER_KIND).to_string());
+        let name = [&name.directory()[..], b"held"].concat().into();
         match self.rng.below(6) {
             0 | 1 => self.hold_barrier(held, &name).await,
             2 => self.release_barrier(&held.member, &name).await,
@@ -95,9 +93,10 @@ impl Holder {
         let number = self.rng.below(BARRIERS_PER_KIND);
         let usual = usize::try_from(number).unwrap_or_default() + 2;
         let count = if self.rng.chance(50_000) { usual + 1 } else { usual };
-        let name = Bytes::from(format!("k/parties/{number}"));
+        let name = QueueName::reserved("double-barrier", &number.to_string()).0;
         let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 2);
-        let enter = held.member.store.double_barrier(name.clone(), count).enter(&held.session);
+        let store = held.member.store.scoped(HOLDER_SCOPE);
+        let enter = store.double_barrier(number.to_string(), count).enter(&held.session);
         let entered = match with_timeout(&self.cluster.clock(), limit, enter).await {
             Some(Ok(entered)) => Arc::new(entered),
             Some(Err(error)) => return self.check_error(held, &error),

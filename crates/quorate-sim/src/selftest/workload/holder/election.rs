@@ -176,7 +176,7 @@ impl Holder {
         let AbandonedLeadership { name, scope, key, token, is_released, .. } = abandoned;
         let store = held.member.store.clone();
         let inner = name.0.slice(scope.len()..);
-        let election = store.scoped(scope).election(inner);
+        let election = store.scoped(scope).election(inner).etcd_layout();
         let full_key = Bytes::from([scope.as_bytes(), &key[..]].concat());
         let since = self.checks.newest();
         let resume = election.resume(&held.session, key, token).timeout(self.workload.timeout);
@@ -205,12 +205,11 @@ impl Holder {
         while !self.cluster.has_failed() {
             self.pause(Duration::from_millis(200)).await;
             let Some(member) = self.draw_endpoint() else { continue };
-            let (name, scope, election) = draw_election(&mut self.rng, &member);
+            let (name, _, election) = draw_election(&mut self.rng, &member);
             let since = self.checks.newest();
             let observe = election.observe().timeout(self.workload.timeout);
             let Ok(observer) = observe.await else { continue };
-            let directory = [scope.as_bytes(), name.as_bytes(), b"/"].concat();
-            let (client, seen) = (self.number, ObserverHistory::new(directory.into(), since));
+            let (client, seen) = (self.number, ObserverHistory::new(name.directory(), since));
             self.checks.record(|records| records.observers.insert(client, seen));
             self.receive_leaders(observer).await;
             self.checks.check(|records, model| {

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use super::{Endpoint, HeldSession, Holder};
-use crate::check::lock::{HoldMode, QueueName};
+use crate::check::lock::{HOLDER_SCOPE, HoldMode, QueueName};
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::QueueGuard;
 use crate::selftest::workload::waker::with_timeout;
@@ -67,42 +67,44 @@ enum WaitLimit {
     Wait,
 }
 
-/// Draws an election. Returns its name within a scope, the scope and the handle.
+/// Draws an election. Returns its full name, its scope and the handle.
 pub(super) fn draw_election(
     rng: &mut SimRng,
     member: &Endpoint,
-) -> (String, &'static str, Election) {
-    let (_, name, scope, store) = draw_name(rng, member, "roles");
-    (name.clone(), scope, store.election(name))
-}
-
-/// Returns the names of all elections. Each election fills one role.
-pub(crate) fn election_names() -> impl Iterator<Item = String> {
-    (0..NAMES_PER_KIND).map(|number| format!("k/roles/{number}"))
-}
-
-/// Draws the name of a lock, semaphore or election, with or without a scope.
-///
-/// Returns its number, the name within the scope, the scope and a handle with this scope.
-fn draw_name(
-    rng: &mut SimRng,
-    member: &Endpoint,
-    kind: &str,
-) -> (u64, String, &'static str, Store) {
-    let number = rng.below(NAMES_PER_KIND);
+) -> (QueueName, &'static str, Election) {
+    let (number, name, store) = draw_name(rng, member, "election");
     if rng.chance(500_000) {
-        return (number, format!("{kind}/{number}"), "k/", member.store.scoped("k/"));
+        return (name, HOLDER_SCOPE, store.election(number.to_string()));
     }
-    (number, format!("k/{kind}/{number}"), "", member.store.clone())
+    // With etcd's layout, the full name leads to the same keys.
+    (name.clone(), "", member.store.election(name.0).etcd_layout())
+}
+
+/// Returns the names of all elections, within their scope.
+pub(crate) fn election_names() -> impl Iterator<Item = String> {
+    (0..NAMES_PER_KIND).map(|number| number.to_string())
+}
+
+/// Draws a number as the name of a lock, semaphore or election.
+///
+/// Returns the number, the full name and a handle with the scope.
+fn draw_name(rng: &mut SimRng, member: &Endpoint, kind: &str) -> (u64, QueueName, Store) {
+    let number = rng.below(NAMES_PER_KIND);
+    (number, QueueName::reserved(kind, &number.to_string()), member.store.scoped(HOLDER_SCOPE))
 }
 
 impl GuardRequest {
     pub(super) fn draw(rng: &mut SimRng, member: &Endpoint) -> Self {
         match rng.below(20) {
             0..7 => {
-                let (_, name, scope, store) = draw_name(rng, member, "locks");
-                let start = start_request!(store.lock(name.clone()), try_acquire, acquire);
-                Self::new(&name, scope, HoldMode::Exclusive, start)
+                let (number, name, store) = draw_name(rng, member, "lock");
+                let (scope, lock) = if rng.chance(500_000) {
+                    (HOLDER_SCOPE, store.lock(number.to_string()))
+                } else {
+                    ("", member.store.lock(name.0.clone()).etcd_layout())
+                };
+                let start = start_request!(lock, try_acquire, acquire);
+                Self::new(name, scope, HoldMode::Exclusive, start)
             }
             7..13 => {
                 let (name, scope, election) = draw_election(rng, member);
@@ -113,33 +115,33 @@ impl GuardRequest {
                         Some(QueueGuard::Lead(it))
                     })
                 };
-                Self::new(&name, scope, HoldMode::Exclusive, Box::new(start))
+                Self::new(name, scope, HoldMode::Exclusive, Box::new(start))
             }
             13..17 => {
-                let (_, name, scope, store) = draw_name(rng, member, "rwlock");
-                let lock = store.rw_lock(name.clone());
+                let (number, name, store) = draw_name(rng, member, "rw-lock");
+                let lock = store.rw_lock(number.to_string());
                 if rng.chance(600_000) {
                     let start = start_request!(lock, try_read, read);
-                    return Self::new(&name, scope, HoldMode::Shared, start);
+                    return Self::new(name, HOLDER_SCOPE, HoldMode::Shared, start);
                 }
                 let start = start_request!(lock, try_write, write);
-                Self::new(&name, scope, HoldMode::Exclusive, start)
+                Self::new(name, HOLDER_SCOPE, HoldMode::Exclusive, start)
             }
             _ => {
-                let (number, name, scope, store) = draw_name(rng, member, "permits");
+                let (number, name, store) = draw_name(rng, member, "semaphore");
                 // Clients normally agree on the number of permits. A client with a different number
                 // is rejected, unless no other client uses the semaphore.
                 let usual = usize::try_from(number).unwrap_or_default() + 1;
                 let permits = if rng.chance(50_000) { usual + 1 } else { usual };
-                let semaphore = store.semaphore(name.clone(), permits);
+                let semaphore = store.semaphore(number.to_string(), permits);
                 let start = start_request!(semaphore, try_acquire, acquire);
-                Self::new(&name, scope, HoldMode::Permit(permits), start)
+                Self::new(name, HOLDER_SCOPE, HoldMode::Permit(permits), start)
             }
         }
     }
 
-    fn new(name: &str, scope: &'static str, mode: HoldMode, start: StartRequest) -> Self {
-        Self { name: QueueName([scope, name].concat().into()), scope, mode, start }
+    fn new(name: QueueName, scope: &'static str, mode: HoldMode, start: StartRequest) -> Self {
+        Self { name, scope, mode, start }
     }
 }
 

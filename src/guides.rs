@@ -39,12 +39,14 @@ guides! {
     clients "clients";
     data_model "data-model";
     differences_from_etcd "differences-from-etcd";
+    groups_and_shards "groups-and-shards";
     guarantees "guarantees" "damaged-values" "divergence" "founding" "full-disks";
     inspecting "inspecting" "rescue";
     jobs "jobs";
     kubernetes "kubernetes" "the-service";
     life_of_a_member "life-of-a-member" "healing" "voters-and-standbys";
-    locks_and_elections "locks-and-elections" "guarantees-and-their-limits" "sessions";
+    locks_and_elections "locks-and-elections" "guarantees-and-their-limits" "keeping-a-role"
+        "sessions";
     metrics "metrics" "log-events";
     operations "operations" "back-up-and-restore" "diverged-members" "full-disk" "lost-quorum"
         "lost-values" "sizing";

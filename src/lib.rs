@@ -159,6 +159,7 @@
 //!   [`Lock::hold`](lock::Lock::hold)
 //! - Distribute jobs: [`Store::queue`], [`Queue::enqueue`](queue::Queue::enqueue),
 //!   [`Queue::work`](queue::Queue::work); find the dead ones: [`Queue::list`](queue::Queue::list)
+//! - Find running processes: [`Store::group`]; divide work among them: [`Store::shards`]
 //! - Wait for an event: [`Store::barrier`]; start and finish together: [`Store::double_barrier`]
 //!
 //! First read [locks and elections](guides::locks_and_elections) and [jobs](guides::jobs).
@@ -374,6 +375,17 @@ pub mod election {
     pub use crate::coordination::{Election, Leader, Leadership, Observed, Observer};
 }
 
+/// Groups, in which the processes of an application register and find each other.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store, shutdown: impl Future) -> quorate::Result<()> {
+/// store.group("workers").join("worker-7", "10.0.0.7:8000").until(shutdown).await
+/// # }
+/// ```
+pub mod group {
+    pub use crate::coordination::{Group, GroupMember, GroupWatcher};
+}
+
 /// Requests that read and write keys, and their responses. [`Store`] creates them.
 ///
 /// ```no_run
@@ -480,6 +492,19 @@ pub mod role {
     pub use crate::coordination::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 }
 
+/// Shards, which divide work among processes: see the [guide](guides::groups_and_shards).
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let users = store.shards("users", 1024);
+/// println!("{:?}", users.owner(users.shard_of("alice")).await?);
+/// # Ok(())
+/// # }
+/// ```
+pub mod shards {
+    pub use crate::coordination::{OwnerWatcher, Shard, ShardOwner, Shards};
+}
+
 /// Transactions: operations that take effect together, and only if all conditions hold.
 ///
 /// ```no_run
@@ -545,6 +570,8 @@ mod pages {
     struct Clients;
     #[doc = include_str!("../docs/data-model.md")]
     struct DataModel;
+    #[doc = include_str!("../docs/groups-and-shards.md")]
+    struct GroupsAndShards;
     #[doc = include_str!("../docs/locks-and-elections.md")]
     struct LocksAndElections;
     #[doc = include_str!("../docs/jobs.md")]

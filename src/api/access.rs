@@ -26,9 +26,8 @@ use crate::state_machine::{Command, Restriction};
 /// | a put, a delete | to write its whole range; also to read it, for previous values |
 /// | a put with `if_absent` | to read and write its key |
 /// | a transaction | what all conditions and all operations of both branches need |
-/// | a lock, an election and so on | its method, such as [`lock`](Self::lock), or its whole scope |
-/// | a queue `name` | to read and write the prefix `name/` |
-/// | an enqueue | to write the prefix `name/` |
+/// | a lock, a queue and so on | its method, such as [`lock`](Self::lock), or its whole scope |
+/// | an enqueue | [`queue`](Self::queue), or only to write its whole scope |
 /// | a compaction, a hash, attributes | [`maintenance`](Self::maintenance) |
 ///
 /// The keys of locks and similar types are
@@ -129,6 +128,21 @@ impl Access {
     /// Allows all calls of a [double barrier](crate::Store::double_barrier).
     pub fn double_barrier(self, name: impl IntoBytes) -> Self {
         self.reserved(ReservedKind::DoubleBarrier, &name.into_bytes())
+    }
+
+    /// Allows all calls of a [queue](crate::Store::queue).
+    pub fn queue(self, name: impl IntoBytes) -> Self {
+        self.reserved(ReservedKind::Queue, &name.into_bytes())
+    }
+
+    /// Allows all calls of a [group](crate::Store::group).
+    pub fn group(self, name: impl IntoBytes) -> Self {
+        self.reserved(ReservedKind::Group, &name.into_bytes())
+    }
+
+    /// Allows all calls of the [shards](crate::Store::shards) with this name.
+    pub fn shards(self, name: impl IntoBytes) -> Self {
+        self.reserved(ReservedKind::Shards, &name.into_bytes())
     }
 
     fn reserved(self, kind: ReservedKind, name: &[u8]) -> Self {

@@ -71,8 +71,9 @@ pub(crate) struct Fence {
     is_removed: AtomicBool,
     /// The tasks to wake when `is_removed` becomes true, or when the member responds.
     removal_wakers: Arc<WakerSet>,
-    /// `None` on a node.
+    /// `None` on a node, and if the holder watches the key.
     lookup: Option<Mutex<KeyLookup>>,
+    is_watched_by_holder: bool,
 }
 
 /// The request with which a client waits until its key is gone.
@@ -92,10 +93,24 @@ impl Fence {
         key: Bytes,
         create_revision: Revision,
     ) -> Result<Self> {
+        let fence = Self::watched_by_holder(store, session_ref, key, create_revision)?;
+        let lookup =
+            store.monitor_key(&fence.identity)?.map(|it| Mutex::new(KeyLookup::Pending(it)));
+        Ok(Self { lookup, is_watched_by_holder: false, ..fence })
+    }
+
+    /// Creates a fence that costs no request and no watcher.
+    ///
+    /// The holder must call [`mark_removed`](Self::mark_removed) when the key is gone.
+    pub(crate) fn watched_by_holder(
+        store: &Store,
+        session_ref: SessionRef,
+        key: Bytes,
+        create_revision: Revision,
+    ) -> Result<Self> {
         check_fence_count(store.scope().fences().count() + 1)?;
         let (full_key, lease) = (store.scope().full_key(key.clone())?, session_ref.lease());
         let identity = KeyIdentity { key: full_key, create_revision, lease };
-        let lookup = store.monitor_key(&identity)?.map(|it| Mutex::new(KeyLookup::Pending(it)));
         Ok(Self {
             store: store.clone(),
             session_ref,
@@ -103,7 +118,8 @@ impl Fence {
             identity,
             is_removed: AtomicBool::new(false),
             removal_wakers: Arc::default(),
-            lookup,
+            lookup: None,
+            is_watched_by_holder: true,
         })
     }
 
@@ -145,6 +161,7 @@ impl Fence {
         }
         let exists = match &self.lookup {
             Some(lookup) => lookup.lock().is_pending(&self.removal_wakers),
+            None if self.is_watched_by_holder => true,
             None => {
                 let Ok(reader) = self.store.reader() else { return false };
                 let found = reader.get(&self.identity.key, None);
@@ -190,7 +207,9 @@ impl Fence {
         Ok(FenceChanged {
             fence: Arc::clone(self),
             removal_waker: WakerSlot::new(&self.removal_wakers),
-            watcher: self.lookup.is_none().then(watch).transpose()?,
+            watcher: (self.lookup.is_none() && !self.is_watched_by_holder)
+                .then(watch)
+                .transpose()?,
             outer_lost: self.outer().map(Self::lost),
         })
     }
@@ -284,7 +303,7 @@ impl KeyLookup {
 pub(crate) struct FenceChanged {
     fence: Arc<Fence>,
     removal_waker: WakerSlot,
-    /// `None` on a client.
+    /// `None` on a client, and if the holder watches the key.
     watcher: Option<Watcher>,
     outer_lost: Option<Notice>,
 }

@@ -102,4 +102,6 @@ pub use watch::{
 };
 
 pub(crate) use crate::state_machine::is_entry_name;
-pub(crate) use crate::state_machine::reserved::{ReservedKey, ReservedKind};
+pub(crate) use crate::state_machine::reserved::{
+    ReservedKey, ReservedKind, escape_name, unescape_name,
+};

@@ -65,9 +65,14 @@ impl LockGuard {
             .inspect_err(|_| KeyDeletion::new(store, key, lease, age).run_in_background())
     }
 
-    /// Returns a second guard for the work of a role. Dropping it releases nothing.
+    /// Creates a guard for the work of a role. Dropping it releases nothing.
+    pub(super) fn for_work(entry: Arc<WaitQueueEntry>, stop: &StopSignal) -> Self {
+        Self { store: entry.fenced_store(), entry, stop: Some(stop.clone()) }
+    }
+
+    /// Returns a second guard, [for the work](Self::for_work) of a role.
     pub(super) fn share(&self, stop: &StopSignal) -> Self {
-        Self { entry: Arc::clone(&self.entry), store: self.store.clone(), stop: Some(stop.clone()) }
+        Self::for_work(Arc::clone(&self.entry), stop)
     }
 
     /// Runs `work`. Fails if `over` completes first, or if the guard is lost when `work` completes.

@@ -5,6 +5,7 @@
 //!   lock, rwlock, semaphore, election     wait queues with different rules
 //!   barrier                               a key, or a wait queue that all participants enter
 //!   queue                                 jobs that each go to one worker
+//!   group, shards                         registered processes, and the work that they share
 //!   role                                  the loop that acquires again after every loss
 //! ```
 //!
@@ -16,25 +17,30 @@
 
 mod barrier;
 mod election;
+mod group;
 mod guard;
 mod lock;
+mod mirror;
 mod name;
 mod queue;
 mod role;
 mod rwlock;
 mod semaphore;
+mod shards;
 #[cfg(test)]
 mod tests;
 mod wait_queue;
 
 pub use barrier::{Barrier, BarrierGuard, DoubleBarrier};
 pub use election::{Election, Leader, Leadership, Observed, Observer};
+pub use group::{Group, GroupMember, GroupWatcher};
 pub use guard::LockGuard;
 pub use lock::Lock;
 pub use queue::{Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Queue, WorkerOptions};
 pub use role::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 pub use rwlock::RwLock;
 pub use semaphore::Semaphore;
+pub use shards::{OwnerWatcher, Shard, ShardOwner, Shards};
 pub(crate) use wait_queue::is_entry_of_any_wait_queue;
 pub use wait_queue::listing::ContenderKind;
 pub(crate) use wait_queue::listing::list_contenders;
@@ -91,6 +97,16 @@ impl Store {
     #[must_use]
     pub fn double_barrier(&self, name: impl IntoBytes, count: usize) -> DoubleBarrier {
         DoubleBarrier::new(self, name.into_bytes(), count)
+    }
+
+    /// Returns a group, in which processes register and find each other: see [`Group`].
+    pub fn group(&self, name: impl IntoBytes) -> Group {
+        Group::new(self, name.into_bytes())
+    }
+
+    /// Returns `count` shards, which are spread over the running workers: see [`Shards`].
+    pub fn shards(&self, name: impl IntoBytes, count: usize) -> Shards {
+        Shards::new(self, name.into_bytes(), count)
     }
 
     /// Returns an election, which has one leader at a time: see [`Election`].

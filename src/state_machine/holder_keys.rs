@@ -4,6 +4,7 @@
 //! of the disk, and the owner of the lease may always delete them.
 
 use super::Command;
+use super::reserved::ReservedKind;
 use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
     TxnCommand,
@@ -36,10 +37,11 @@ pub fn is_entry_name(name: &[u8], lease: LeaseId) -> bool {
     }
 }
 
-/// Returns whether a key that is attached to `lease` is an entry.
+/// Returns whether a key that is attached to `lease` is an entry or owns a shard.
 fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
     let name = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     is_entry_name(name, lease)
+        || (lease != LeaseId::new(0) && ReservedKind::Shards.split(key).is_some())
 }
 
 impl PutCommand {

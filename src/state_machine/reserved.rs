@@ -22,10 +22,12 @@ pub enum ReservedKind {
     Barrier,
     DoubleBarrier,
     Election,
+    Group,
     Lock,
     Queue,
     RwLock,
     Semaphore,
+    Shards,
 }
 
 impl ReservedKind {
@@ -33,10 +35,12 @@ impl ReservedKind {
         Self::Barrier,
         Self::DoubleBarrier,
         Self::Election,
+        Self::Group,
         Self::Lock,
         Self::Queue,
         Self::RwLock,
         Self::Semaphore,
+        Self::Shards,
     ];
 
     fn name(self) -> &'static [u8] {
@@ -44,10 +48,12 @@ impl ReservedKind {
             Self::Barrier => b"barrier",
             Self::DoubleBarrier => b"double-barrier",
             Self::Election => b"election",
+            Self::Group => b"group",
             Self::Lock => b"lock",
             Self::Queue => b"queue",
             Self::RwLock => b"rw-lock",
             Self::Semaphore => b"semaphore",
+            Self::Shards => b"shards",
         }
     }
 

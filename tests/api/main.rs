@@ -60,6 +60,7 @@ mod recipes;
 mod refused_changes;
 mod replicas;
 mod searching;
+mod shards;
 mod startup;
 mod stored_files;
 mod stored_jobs;

@@ -43,7 +43,8 @@ fn keep<T: Send + 'static>(call: quorate::Call<T>) -> Result<Box<dyn Send>> {
     Ok(Box::new(call.wait_timeout(TIMEOUT)?))
 }
 
-const KINDS: [(&str, GrantByName, KeepByName); 6] = [
+const KINDS: [(&str, GrantByName, KeepByName); 7] = [
+    ("queue", Access::queue, |store, _, name| Ok(Box::new(store.queue(name).enqueue("").wait()?))),
     ("lock", Access::lock, |store, session, name| keep(store.lock(name).acquire(session))),
     ("rw-lock", Access::rw_lock, |store, session, name| keep(store.rw_lock(name).write(session))),
     ("semaphore", Access::semaphore, |store, session, name| {

@@ -141,8 +141,13 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["twox_hash::"],
-        &["src/mvcc/record/stub.rs", "src/storage/snapshot/file.rs", "src/replication/peers.rs"],
-        "only to identify a record, a snapshot or a large message; use CRCs as checksums",
+        &[
+            "src/mvcc/record/stub.rs",
+            "src/storage/snapshot/file.rs",
+            "src/replication/peers.rs",
+            "src/coordination/shards/mod.rs",
+        ],
+        "only to identify a record, a snapshot, a large message or a shard; use CRCs as checksums",
     ),
     (
         &["Instant::now", "SystemTime"],

@@ -11,6 +11,7 @@ mod jobs;
 mod large_requests;
 mod members;
 mod message_sizes;
+mod shards;
 
 use std::pin::Pin;
 use std::sync::Arc;

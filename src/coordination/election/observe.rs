@@ -8,9 +8,9 @@ use bytes::Bytes;
 use super::Leader;
 use crate::api::watch::{
     Listing, Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, Watcher, impl_stream,
-    node_end,
 };
 use crate::api::{KeyValue, Store};
+use crate::coordination::mirror::poll_relist;
 use crate::coordination::wait_queue::is_wait_queue_entry;
 
 /// An item that an [`Observer`] returns.
@@ -136,15 +136,10 @@ impl Pull for Observer {
                     }
                 }
                 PullResult::End(WatchEnd::Compacted(_)) => {
-                    let Poll::Ready(listed) = self.watcher.poll_relist(waker) else {
-                        return PullResult::Pending;
-                    };
-                    let kvs = match listed {
-                        Ok((_, kvs)) => kvs,
-                        Err(error) if self.store().check_open().is_ok() => {
-                            return PullResult::End(WatchEnd::Failed(error.into()));
-                        }
-                        Err(_) => return PullResult::End(node_end(self.store())),
+                    let kvs = match poll_relist(&mut self.watcher, waker) {
+                        Poll::Ready(Ok((_, kvs))) => kvs,
+                        Poll::Ready(Err(end)) => return PullResult::End(end),
+                        Poll::Pending => return PullResult::Pending,
                     };
                     self.pending.push_back(Observed::Skipped);
                     self.last_observed = None;

@@ -28,7 +28,7 @@ use self::handle::RoleControl;
 pub use self::handle::{RoleHandle, RoleStatus};
 pub(super) use self::stop::{StopSignal, run_unless};
 use self::tenure::TenureRunner;
-pub(super) use self::tenure::{RoleBackoff, Tenure};
+pub(super) use self::tenure::{LOG_PAUSE, RoleBackoff, Tenure};
 pub use self::work_error::WorkError;
 use crate::api::Store;
 use crate::api::call::polled_after_completion;
@@ -36,8 +36,9 @@ use crate::error::Error;
 
 /// A future that keeps a role: it acquires the role, runs work, and begins again after a loss.
 ///
-/// Returned by [`Election::lead`](crate::election::Election::lead) and
-/// [`Lock::hold`](crate::lock::Lock::hold). Set its options, then await it or call
+/// Returned by [`Election::lead`](crate::election::Election::lead),
+/// [`Lock::hold`](crate::lock::Lock::hold), [`Group::join`](crate::group::Group::join) and
+/// [`Shards::run`](crate::shards::Shards::run). Set its options, then await it or call
 /// [`wait`](Self::wait). Options have no effect after the first poll.
 ///
 /// The loop opens a [session](crate::Store::session), acquires the role, and runs a clone of the

@@ -19,7 +19,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// The minimum time between two log events about the same kind of error.
-const LOG_PAUSE: Duration = Duration::from_secs(60);
+pub(in crate::coordination) const LOG_PAUSE: Duration = Duration::from_secs(60);
 
 /// A shorter stall timeout would take ordinary delays of the scheduler for stalls.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);

@@ -32,8 +32,11 @@ impl WaitQueueEntry {
         key: Bytes,
         create_revision: Revision,
     ) -> Result<Self> {
-        let fence = Arc::new(Fence::new(store, session_ref, key, create_revision)?);
-        Ok(Self { fence, deletion_requested: AtomicBool::new(false) })
+        Fence::new(store, session_ref, key, create_revision).map(Self::from_fence)
+    }
+
+    pub(in crate::coordination) fn from_fence(fence: Fence) -> Self {
+        Self { fence: Arc::new(fence), deletion_requested: AtomicBool::new(false) }
     }
 
     /// Reads wait queues as this entry sees them. Fails if the entry is lost.

@@ -87,7 +87,10 @@ fn classify(kv: &KeyValue) -> Option<(Bytes, ContenderKind)> {
         ReservedKind::Semaphore => ContenderKind::Semaphore(entry_suffix(kv)?.parse().ok()?),
         ReservedKind::Election => ContenderKind::Election,
         ReservedKind::DoubleBarrier => ContenderKind::Barrier,
-        ReservedKind::Barrier | ReservedKind::Queue => return None,
+        ReservedKind::Barrier
+        | ReservedKind::Group
+        | ReservedKind::Queue
+        | ReservedKind::Shards => return None,
     };
     Some(([key.scope, &key.name].concat().into(), kind))
 }

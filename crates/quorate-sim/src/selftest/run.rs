@@ -22,7 +22,9 @@ use self::values::ValuesOnDisk;
 use super::holder_checks::HolderChecks;
 use super::operator::{Operator, OperatorPlan};
 use super::watch_checks::{WatchChecks, WatchPhase};
-use super::workload::{CheckedCaller, Endpoints, HolderWorkload, KvWorkload, WatchWorkload};
+use super::workload::{
+    CheckedCaller, Endpoints, HolderWorkload, KvWorkload, ShardWorkload, WatchWorkload,
+};
 use crate::checker::has_final_role;
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
@@ -329,11 +331,14 @@ impl Run {
                 0
             }
         };
-        let endless_tasks = observers + watchers.start(&endpoints, workload.keys, &watch_checks);
+        let watch_tasks = watchers.start(&endpoints, workload.keys, &watch_checks);
+        let shards = ShardWorkload::start(&endpoints, holder_checks.as_ref(), duration);
+        let endless_tasks = observers + watch_tasks + shards.as_ref().map_or(0, |it| it.workers);
         values.inspect(|values| values.start(&cluster, duration));
         founding.start(&cluster, duration)?;
         self.run_faults(&cluster, &settings, duration)?;
         let recovery_ticks = check_recovery(&endpoints, &settings, &recorder, endless_tasks)?;
+        shards.map_or(Ok(()), |shards| shards.finish())?;
         self.upgrades.then(|| upgrades::check_rise(&cluster, &settings)).transpose()?;
         if let Some(holder_checks) = &holder_checks {
             holders::check_after_faults(&endpoints, &settings, holder_checks)?;

@@ -6,6 +6,7 @@ mod holder;
 pub(crate) mod hostile;
 pub(crate) mod jobs;
 mod perform;
+mod shards;
 mod waker;
 mod watch;
 
@@ -16,6 +17,7 @@ use bytes::Bytes;
 pub(crate) use self::endpoints::{Endpoint, Endpoints};
 pub(crate) use self::holder::{HolderWorkload, election_names};
 pub(crate) use self::perform::CheckedCaller;
+pub(crate) use self::shards::ShardWorkload;
 pub(crate) use self::watch::WatchWorkload;
 #[cfg(test)]
 pub(crate) use self::watch::watch;

@@ -1,0 +1,211 @@
+//! Workers that share shards, in half of the runs with holders.
+//!
+//! While faults occur, each worker runs on a random endpoint for a while, and then stops in order
+//! or is dropped. The work of a shard writes its token, fails, or ignores the request to stop.
+//! After the faults, the workers stay until the shards are balanced.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::endpoints::{Endpoint, Endpoints};
+use super::waker::with_timeout;
+use crate::check::lock::HOLDER_SCOPE;
+use crate::check::shards::{SHARDS_NAME, check_balance, check_owner, check_writes};
+use crate::cluster::Cluster;
+use crate::failure::Failure;
+use crate::local_clock::system_time;
+use crate::rng::SimRng;
+use crate::selftest::holder_checks::{HolderChecks, ProcessId};
+use quorate::shards::Shard;
+use quorate::{Result, Revision, Store};
+
+/// The time after the faults within which the shards must be balanced.
+///
+/// It covers the longest pause of a worker, the timeouts of its requests, and old sessions.
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The longest pause between two writes of the work of a shard.
+const MAX_WRITE_PAUSE: Duration = Duration::from_secs(2);
+
+/// How often a worker checks whether the run is over.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The workers of one run, and what they are doing.
+pub(crate) struct ShardWorkload {
+    endpoints: Endpoints,
+    checks: HolderChecks,
+    count: usize,
+    pub(crate) workers: usize,
+    /// The time at which the faults end.
+    until: Duration,
+    rng: Mutex<SimRng>,
+    /// The shards whose work exists, and the processes that run it.
+    running: Mutex<Vec<(Weak<Shard>, ProcessId)>>,
+    /// The fenced handles of earlier work, each with its shard and its token.
+    outlived: Mutex<Vec<(Store, usize, Revision)>>,
+    is_over: AtomicBool,
+    ended_workers: AtomicUsize,
+}
+
+impl ShardWorkload {
+    /// Starts the workers as tasks that run until [`finish`](Self::finish), if the seed has any.
+    pub(crate) fn start(
+        endpoints: &Endpoints,
+        checks: Option<&HolderChecks>,
+        until: Duration,
+    ) -> Option<Arc<Self>> {
+        let checks = checks?;
+        let mut rng = SimRng::for_component(endpoints.cluster.seed(), "shards");
+        let workload = Arc::new(rng.chance(500_000).then(|| Self {
+            endpoints: endpoints.clone(),
+            checks: checks.clone(),
+            count: 1 + rng.position(9),
+            workers: 2 + rng.position(3),
+            until,
+            rng: Mutex::new(rng.fork()),
+            running: Mutex::default(),
+            outlived: Mutex::default(),
+            is_over: AtomicBool::new(false),
+            ended_workers: AtomicUsize::new(0),
+        })?);
+        for number in 0..workload.workers {
+            endpoints
+                .cluster
+                .spawn(Arc::clone(&workload).run_worker(format!("w{number}"), rng.fork()));
+        }
+        Some(workload)
+    }
+
+    fn cluster(&self) -> &Cluster {
+        &self.endpoints.cluster
+    }
+
+    async fn run_worker(self: Arc<Self>, name: String, mut rng: SimRng) {
+        let clock = self.cluster().clock();
+        while !self.is_over.load(Ordering::Relaxed) {
+            clock.sleep(rng.duration(Duration::ZERO, CHECK_INTERVAL)).await;
+            let Some(Endpoint { store, process, .. }) = self.endpoints.draw(&mut rng) else {
+                continue;
+            };
+            let (workload, worker) = (Arc::clone(&self), name.clone());
+            let shards = store.scoped(HOLDER_SCOPE).shards(SHARDS_NAME, self.count);
+            let run =
+                shards.run(&name, async move |shard| workload.work(shard, &worker, process).await);
+            let grace = rng.duration(Duration::ZERO, Duration::from_secs(1));
+            let mut run = run.ttl(Duration::ZERO).grace(grace);
+            let stops_at = clock.now() + rng.duration(Duration::ZERO, self.until);
+            let is_due = || {
+                self.is_over.load(Ordering::Relaxed)
+                    || (stops_at..self.until).contains(&clock.now())
+            };
+            let mut ended = None;
+            while ended.is_none() && !is_due() {
+                ended = with_timeout(&clock, CHECK_INTERVAL, &mut run).await;
+            }
+            if ended.is_none() && rng.chance(700_000) {
+                run.handle().stop();
+                ended = Some(run.await);
+            }
+            if let Some(Err(error)) =
+                ended.filter(|it| !it.as_ref().is_err_and(|it| it.is_closed() || it.is_halted()))
+            {
+                self.cluster().fail(format!("REC-69: worker {name} ends with: {error}"));
+            }
+        }
+        self.ended_workers.fetch_add(1, Ordering::Relaxed);
+    }
+
+    async fn work(&self, shard: Shard, worker: &str, process: ProcessId) -> Result<()> {
+        let (shard, clock, mut rng) =
+            (Arc::new(shard), self.cluster().clock(), self.rng.lock().fork());
+        let (index, token) = (shard.index(), shard.token());
+        self.cluster().note(format!("{worker} works on shard {index} with token {token}"));
+        self.checks.check(|_, model| check_owner(model, index, worker, token));
+        self.check_alone(&shard, process);
+        // A task that the work has spawned can outlive the ownership.
+        let outlived = self.outlived.lock().pop();
+        self.outlived.lock().push((shard.store().clone(), index, token));
+        if let Some((store, index, token)) = outlived {
+            drop(store.put(data_key(index), token.to_string()).await);
+        }
+        let ignores_stop = rng.chance(200_000);
+        while clock.now() < self.until {
+            shard.store().put(data_key(index), token.to_string()).await?;
+            let pause = rng.duration(Duration::ZERO, MAX_WRITE_PAUSE);
+            if ignores_stop {
+                clock.sleep(pause).await;
+            } else if with_timeout(&clock, pause, shard.stopping()).await.is_some() {
+                break;
+            }
+        }
+        shard.stopping().await;
+        shard.store().put(data_key(index), token.to_string()).await.map(drop)
+    }
+
+    /// Records new work, and checks that no other work relies on its shard, by its own clock.
+    fn check_alone(&self, shard: &Arc<Shard>, process: ProcessId) {
+        let mut running = self.running.lock();
+        running.retain(|(shard, _)| shard.strong_count() > 0);
+        running.push((Arc::downgrade(shard), process));
+        let relying = running.iter().filter_map(|(other, process)| {
+            let now = system_time(self.cluster().local_time(*process));
+            let other = other.upgrade()?;
+            (other.index() == shard.index() && other.valid_until() > now).then(|| other.token())
+        });
+        let tokens: Vec<Revision> = relying.collect();
+        if tokens.len() > 1 && !self.checks.leases.lock().has_unreliable_clocks() {
+            self.cluster()
+                .fail(format!("REC-65: shard {} has the owners {tokens:?}", shard.index()));
+        }
+    }
+
+    /// Returns why the shards are not balanced, or which one has no work.
+    fn find_problem(&self) -> Option<String> {
+        let tokens = match self
+            .checks
+            .check(|_, model| Ok(Some(check_balance(model, self.count, self.workers))))?
+        {
+            Ok(tokens) => tokens,
+            Err(problem) => return Some(problem),
+        };
+        let running: Vec<_> =
+            self.running.lock().iter().filter_map(|(it, _)| it.upgrade()).collect();
+        let is_idle = |(index, token): &(usize, Revision)| {
+            !running
+                .iter()
+                .any(|it| (it.index(), it.token()) == (*index, *token) && !it.is_stopping())
+        };
+        let (index, _) = tokens.into_iter().enumerate().find(is_idle)?;
+        Some(format!("REC-66: the owner of shard {index} does not run its work"))
+    }
+
+    /// Checks that the shards become balanced, ends the workers, and checks all writes.
+    pub(crate) fn finish(&self) -> Result<(), Failure> {
+        let cluster = self.cluster();
+        let deadline = cluster.clock().now() + BALANCE_TIMEOUT;
+        while let Some(problem) = self.find_problem().filter(|_| cluster.has_quorum()) {
+            if cluster.clock().now() > deadline {
+                cluster.fail(problem);
+            }
+            cluster.run_for(CHECK_INTERVAL)?;
+        }
+        self.is_over.store(true, Ordering::Relaxed);
+        let have_ended = |_: &Cluster| self.ended_workers.load(Ordering::Relaxed) == self.workers;
+        if !cluster.run_until(BALANCE_TIMEOUT, have_ended)? {
+            cluster.fail("REC-60: a worker of shards does not stop");
+        }
+        for index in 0..self.count {
+            let key = [HOLDER_SCOPE, &data_key(index)].concat();
+            self.checks.check(|_, model| check_writes(model, index, key.as_bytes()));
+        }
+        cluster.failure().map_or(Ok(()), Err)
+    }
+}
+
+/// Returns the key to which the owners of a shard write their tokens.
+fn data_key(index: usize) -> String {
+    format!("sharded/{index}")
+}

@@ -1,0 +1,217 @@
+//! Groups: processes register under a name, and others list and watch them.
+//!
+//! A registration is an entry (`wait_queue/`) in the subdirectory of the member's name. A process
+//! that restarts therefore neither waits for its old key nor overwrites it: the newest one counts.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::task::Waker;
+
+use bytes::Bytes;
+
+use super::guard::LockGuard;
+use super::mirror::DirectoryMirror;
+use super::name::ObjectName;
+use super::role::{RoleLoop, Tenure, keep_role};
+use super::wait_queue::{EnterOptions, WaitQueue, is_entry_of_any_wait_queue};
+use crate::api::call::Call;
+use crate::api::watch::{Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, impl_stream};
+use crate::api::{
+    IntoBytes, KeyValue, ReservedKind, Session, SessionRef, Store, decode_text, escape_name,
+    unescape_name,
+};
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+
+/// A group of running processes, each with a name and a value such as its address.
+///
+/// Created by [`Store::group`](crate::Store::group). A `Group` is cheap to clone, and is not itself
+/// a member. The members of a group are unrelated to the members of the cluster.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let workers = store.group("workers");
+/// tokio::spawn(workers.join("worker-7", "10.0.0.7:8000"));
+/// for member in workers.members().await? {
+///     println!("{} is at {}", member.name, member.value_str()?);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Group {
+    store: Store,
+    name: ObjectName,
+}
+
+/// A member of a [`Group`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupMember {
+    /// The name with which the member has joined.
+    pub name: String,
+    /// The value with which the member has joined.
+    pub value: Bytes,
+    /// The revision of the registration. It increases whenever the member registers again.
+    pub joined_at: Revision,
+}
+
+impl GroupMember {
+    /// Returns the value as text.
+    ///
+    /// # Errors
+    ///
+    /// [`is_undecodable`](crate::Error::is_undecodable) if the value is not valid UTF-8.
+    pub fn value_str(&self) -> Result<&str> {
+        decode_text(&self.value, format_args!("the value of the member {:?}", self.name))
+    }
+}
+
+impl Group {
+    pub(crate) fn new(store: &Store, name: Bytes) -> Self {
+        Self { store: store.clone(), name: ObjectName::new(ReservedKind::Group, name) }
+    }
+
+    /// Registers a member, and registers it again after every loss of its session.
+    ///
+    /// The member stays in the group until the loop is [stopped](RoleLoop::until) or dropped. After
+    /// a crash, it stays for one [TTL](RoleLoop::ttl). If several processes join with one name, the
+    /// group shows the newest registration. So a process that restarts replaces itself at once.
+    ///
+    /// The loop has the errors of a [`RoleLoop`]. An empty `name` is invalid.
+    pub fn join<V: IntoBytes>(
+        &self,
+        name: &str,
+        value: V,
+    ) -> RoleLoop<impl Future<Output = Result<()>> + use<V>> {
+        let (group, name, value) = (self.clone(), name.to_owned(), value.into_bytes());
+        keep_role(&self.store, "group", &self.name, (), move |tenure| {
+            group.clone().join_once(name.clone(), value.clone(), tenure)
+        })
+    }
+
+    async fn join_once(self, name: String, value: Bytes, tenure: Tenure) -> Result<()> {
+        let options = EnterOptions { value, ..EnterOptions::default() };
+        let directory = self.name.directory()?;
+        let guard = register(&self.store, &tenure.session, &directory, &name, options)?.await?;
+        tenure.begin(Some(&guard));
+        guard.run_unless(guard.lost(), tenure.stop.raised()).await
+    }
+
+    /// Returns the members in the order of their names. The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) if the name of the group is empty. Otherwise the
+    /// errors of [`ListAndWatch`](crate::watch::ListAndWatch).
+    pub fn members(&self) -> Call<Vec<GroupMember>> {
+        let directory = self.name.directory();
+        Call::new(&self.store, async move |context| {
+            Ok(list_members(&DirectoryMirror::open(&context, directory?).await?))
+        })
+    }
+
+    /// Watches the members from now on.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`members`](Self::members).
+    pub fn watch(&self) -> Call<GroupWatcher> {
+        let directory = self.name.directory();
+        Call::new(&self.store, async move |context| {
+            let mirror = DirectoryMirror::open(&context, directory?).await?;
+            Ok(GroupWatcher { mirror, last: None, end_state: WatchEndState::default() })
+        })
+    }
+}
+
+/// Creates a call that registers `name` in a directory.
+pub(super) fn register(
+    store: &Store,
+    session: &Session,
+    directory: &[u8],
+    name: &str,
+    options: EnterOptions,
+) -> Result<Call<LockGuard>> {
+    if name.is_empty() {
+        return Err(Error::invalid("the name of the process is empty: give each one its own name"));
+    }
+    let directory = [directory, &escape_name(name.as_bytes()), b"/"].concat().into();
+    let queue = WaitQueue { store: store.clone(), directory };
+    let session_ref = SessionRef::new(store, session)?;
+    Ok(Call::new(store, async move |context| queue.enter(&session_ref, &options, &context).await))
+}
+
+/// Returns the newest registration of each name.
+pub(super) fn newest_by_name<'a>(
+    kvs: impl Iterator<Item = &'a KeyValue>,
+) -> BTreeMap<Bytes, &'a KeyValue> {
+    let mut newest = BTreeMap::new();
+    for kv in kvs.filter(|kv| is_entry_of_any_wait_queue(kv)) {
+        let name = kv.key().rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default();
+        let known = newest.entry(unescape_name(name)).or_insert(kv);
+        if known.create_revision() < kv.create_revision() {
+            *known = kv;
+        }
+    }
+    newest
+}
+
+fn list_members(mirror: &DirectoryMirror) -> Vec<GroupMember> {
+    let to_member = |(name, kv): (Bytes, &KeyValue)| GroupMember {
+        name: String::from_utf8_lossy(&name).into_owned(),
+        value: Bytes::copy_from_slice(kv.value()),
+        joined_at: kv.create_revision(),
+    };
+    newest_by_name(mirror.below(b"")).into_iter().map(to_member).collect()
+}
+
+/// A stream of the members of a group, returned by [`Group::watch`].
+///
+/// Each item lists all members. The first item is available at once, and another one follows after
+/// changes. A slow reader skips to the newest list. The stream ends like a
+/// [`Watcher`](crate::watch::Watcher), except that a compaction does not end it.
+///
+/// ```no_run
+/// # fn example(store: quorate::Store) -> quorate::Result<()> {
+/// for members in store.group("workers").watch().wait()? {
+///     println!("{} workers", members?.len());
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "a watcher ends when it is dropped"]
+pub struct GroupWatcher {
+    mirror: DirectoryMirror,
+    last: Option<Vec<GroupMember>>,
+    end_state: WatchEndState,
+}
+
+impl GroupWatcher {
+    /// Returns a future for the next list. It returns `None` after the watcher has ended.
+    ///
+    /// Await the future, or block with [`wait`](Next::wait). Dropping it loses no item.
+    #[expect(clippy::should_implement_trait, reason = "returns a future, as for streams")]
+    pub fn next(&mut self) -> Next<'_, Self> {
+        Next::new(self)
+    }
+}
+
+impl Pull for GroupWatcher {
+    type Item = Vec<GroupMember>;
+
+    fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<Self::Item> {
+        self.mirror.pull_state(waker, &mut self.last, |mirror| Ok(list_members(mirror)))
+    }
+
+    fn store(&self) -> &Store {
+        self.mirror.store()
+    }
+
+    fn end_state(&mut self) -> &mut WatchEndState {
+        &mut self.end_state
+    }
+}
+
+impl_stream!(GroupWatcher);

@@ -1,0 +1,94 @@
+//! Which worker should own which shard.
+
+/// Returns the worker that should own each shard. Workers are numbered from 0.
+///
+/// `owners` has the current owner of each shard, or `None` if that is no worker. The counts of the
+/// result differ by at most one, and as few shards change their owner as that allows.
+///
+/// Releasing a shard that must move, or claiming an assigned one, does not change the result. So
+/// the workers agree throughout a rebalance, although each sees another stage of it.
+pub(super) fn assign(workers: usize, owners: &[Option<usize>]) -> Vec<Option<usize>> {
+    if workers == 0 {
+        return vec![None; owners.len()];
+    }
+    let (share, remainder) = (owners.len() / workers, owners.len() % workers);
+    let mut counts = vec![0; workers];
+    owners.iter().flatten().for_each(|worker| counts[*worker] += 1);
+    // The remainder goes first to the workers for which it saves a move.
+    let mut by_need: Vec<usize> = (0..workers).collect();
+    by_need.sort_by_key(|worker| counts[*worker] <= share);
+    let mut room = vec![share; workers];
+    by_need[..remainder].iter().for_each(|worker| room[*worker] += 1);
+
+    let mut assigned = vec![None; owners.len()];
+    for (assignee, owner) in assigned.iter_mut().zip(owners) {
+        if let Some(worker) = owner.filter(|worker| room[*worker] > 0) {
+            room[worker] -= 1;
+            *assignee = Some(worker);
+        }
+    }
+    let mut places = (0..workers).flat_map(|worker| std::iter::repeat_n(worker, room[worker]));
+    assigned.iter_mut().filter(|it| it.is_none()).for_each(|assignee| *assignee = places.next());
+    assigned
+}
+
+#[cfg(test)]
+mod tests {
+    use super::assign;
+
+    /// Parses one letter for each shard: its worker, or "-".
+    fn parse(owners: &str) -> Vec<Option<usize>> {
+        owners.bytes().map(|letter| letter.checked_sub(b'a').map(usize::from)).collect()
+    }
+
+    /// REC-66
+    #[test]
+    fn shards_move_only_for_the_balance() {
+        for (workers, before, after) in [
+            (0, "---", "---"),
+            (1, "---", "aaa"),
+            (3, "-------", "aaabbcc"),
+            (2, "aaaa", "aabb"),
+            (3, "ababab", "ababcc"),
+            (3, "ccbbaac", "ccbbaac"),
+            (3, "cccc-bb", "cccaabb"),
+            (2, "a-b-a-", "aabbab"),
+            (4, "dc", "dc"),
+            (4, "dd", "da"),
+        ] {
+            assert_eq!(assign(workers, &parse(before)), parse(after), "{before}");
+        }
+    }
+
+    /// Returns all ways in which 5 shards can be owned.
+    fn all_owners(workers: usize) -> impl Iterator<Item = Vec<Option<usize>>> {
+        let base = workers + 1;
+        (0..base.pow(5))
+            .map(move |code| (0..5).map(|at| (code / base.pow(at) % base).checked_sub(1)).collect())
+    }
+
+    fn is_balanced(workers: usize, owners: &[Option<usize>]) -> bool {
+        let counts = (0..workers).map(|it| owners.iter().filter(|own| **own == Some(it)).count());
+        !owners.contains(&None) && counts.clone().max() <= counts.min().map(|least| least + 1)
+    }
+
+    /// REC-66
+    #[test]
+    fn every_assignment_is_balanced_minimal_and_stable() {
+        for workers in 1..=4 {
+            let balanced: Vec<_> =
+                all_owners(workers).filter(|it| is_balanced(workers, it)).collect();
+            for owners in all_owners(workers) {
+                let assigned = assign(workers, &owners);
+                let moves = |to: &Vec<_>| owners.iter().zip(to).filter(|(a, b)| a != b).count();
+                assert!(is_balanced(workers, &assigned), "{owners:?}");
+                assert_eq!(Some(moves(&assigned)), balanced.iter().map(moves).min(), "{owners:?}");
+                for shard in (0..5).filter(|shard| owners[*shard] != assigned[*shard]) {
+                    let mut next = owners.clone();
+                    next[shard] = assigned[shard].filter(|_| owners[shard].is_none());
+                    assert_eq!(assign(workers, &next), assigned, "{owners:?}, then {next:?}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! Shards: a fixed number of parts of some work, each owned by one worker.
+//!
+//! ```text
+//!   count                     the number of shards, on which all workers must agree
+//!   workers/<name>/<entry>    a registration (`group.rs`); its name ends with the number
+//!   owners/<index>            on the lease of the owner; the create revision is the token
+//! ```
+//!
+//! There is no leader and no stored assignment. Each worker computes the assignment from these keys
+//! (`assignment.rs`), and releases and claims its own shards (`worker.rs`).
+//!
+//! # Invariants
+//!
+//! - The key of an owner is created only if it is absent, and deleted only by its owner or with its
+//!   lease. So a wrong assignment costs time, never exclusion.
+//! - A worker releases a shard only after the future of its work is gone.
+
+mod assignment;
+mod slot;
+mod worker;
+
+use std::fmt;
+use std::future::Future;
+use std::ops::Deref;
+use std::task::Waker;
+
+use bytes::Bytes;
+use twox_hash::XxHash3_64;
+
+use super::guard::LockGuard;
+use super::mirror::DirectoryMirror;
+use super::name::ObjectName;
+use super::role::{RoleLoop, keep_role};
+use crate::api::call::Call;
+use crate::api::watch::{Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, impl_stream};
+use crate::api::{Compare, KeyRange, KeyValue, Op, ReservedKind, Store};
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+
+/// The maximum number of shards. Every worker examines all of them after each change.
+const MAX_SHARDS: usize = 16_384;
+
+/// A fixed number of shards, which are spread evenly over the running workers.
+///
+/// Created by [`Store::shards`](crate::Store::shards). `Shards` is cheap to clone, and is not
+/// itself a worker. The [guide](crate::guides::groups_and_shards) describes how shards move.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store, shutdown: impl Future) -> quorate::Result<()> {
+/// let run = store.shards("users", 1024).run("worker-7", async |shard| {
+///     shard.store().put(format!("served/{}", shard.index()), "worker-7").await?;
+///     shard.stopping().await;
+///     anyhow::Ok(())
+/// });
+/// run.until(shutdown).await
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// Calls fail with [`is_invalid`](crate::Error::is_invalid) if the name is empty, or if the count
+/// is not between 1 and 16,384. The first worker stores the count. Until a [`reset`](Self::reset),
+/// calls with another count are invalid too.
+#[derive(Clone, Debug)]
+pub struct Shards {
+    store: Store,
+    name: ObjectName,
+    count: usize,
+}
+
+/// A shard that this worker owns: the argument of the work of [`Shards::run`].
+///
+/// It has the methods of a [`LockGuard`], with the same guarantees and limits. Write the data of
+/// the shard through [`store`](LockGuard::store), and finish when the shard is
+/// [`stopping`](LockGuard::stopping). Each owner of a shard has a greater
+/// [`token`](LockGuard::token) than the one before. Different shards can have the same token.
+///
+/// ```no_run
+/// async fn serve(shard: quorate::shards::Shard) -> quorate::Result<()> {
+///     while !shard.is_stopping() {
+///         shard.store().put(format!("progress/{}", shard.index()), "more").await?;
+///     }
+///     Ok(())
+/// }
+/// ```
+#[derive(Debug)]
+pub struct Shard {
+    guard: LockGuard,
+    index: usize,
+}
+
+impl Shard {
+    /// Returns the number of the shard, from 0 to the count minus 1.
+    pub fn index(&self) -> usize {
+        self.index
+    }
+}
+
+impl Deref for Shard {
+    type Target = LockGuard;
+
+    fn deref(&self) -> &LockGuard {
+        &self.guard
+    }
+}
+
+/// The owner of a shard, returned by [`Shards::owner`] and by an [`OwnerWatcher`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShardOwner {
+    /// The name with which the worker runs.
+    pub worker: String,
+    /// The fencing token of the ownership.
+    pub token: Revision,
+}
+
+impl ShardOwner {
+    fn new(kv: &KeyValue) -> Self {
+        let worker = String::from_utf8_lossy(kv.value()).into_owned();
+        Self { worker, token: kv.create_revision() }
+    }
+}
+
+impl Shards {
+    pub(crate) fn new(store: &Store, name: Bytes, count: usize) -> Self {
+        Self { store: store.clone(), name: ObjectName::new(ReservedKind::Shards, name), count }
+    }
+
+    /// Runs a worker: it takes its share of the shards, and runs a clone of `work` for each one.
+    ///
+    /// When a shard must move, its work sees [`stopping`](LockGuard::stopping), and is dropped
+    /// after the [`grace`](RoleLoop::grace) period. Only then does the next owner start. If the
+    /// session is lost, all work is dropped at once, and the worker begins again.
+    ///
+    /// If the work of a shard fails or panics, the worker logs that and keeps the shard. It runs
+    /// the work again after a pause that doubles from 100 ms to 5 s. Work that returns `Ok` does
+    /// not run again while the worker keeps the shard. Neither case affects other shards.
+    ///
+    /// The work of all shards runs in the task of the loop, so it must not block. It can pass its
+    /// [`Shard`] to a task or a thread, and wait for that.
+    ///
+    /// Each worker needs its own name. A newer worker with the same name takes over all shards of
+    /// the older one. So a worker that restarts moves no shard of the others.
+    ///
+    /// The loop ends only after a [stop](RoleLoop::until), with the errors of [`Shards`], or with
+    /// those of a [`RoleLoop`] that are not errors of the work.
+    pub fn run<F, E>(
+        &self,
+        worker: &str,
+        work: F,
+    ) -> RoleLoop<impl Future<Output = Result<()>> + use<F, E>>
+    where
+        F: AsyncFnOnce(Shard) -> Result<(), E> + Clone,
+        E: fmt::Display,
+    {
+        let (shards, name) = (self.clone(), worker.to_owned());
+        keep_role(&self.store, "shards", &self.name, (), move |tenure| {
+            worker::serve(shards.clone(), name.clone(), tenure, work.clone())
+        })
+    }
+
+    /// Returns the shard of a key: its XXH3 hash of 64 bits with the seed 0, modulo the count.
+    ///
+    /// The result is the same on every platform and in every release. It is 0 if the count is 0.
+    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> usize {
+        let index = XxHash3_64::oneshot(key.as_ref()) % self.count.max(1) as u64;
+        usize::try_from(index).expect("the index is less than the count")
+    }
+
+    /// Reads the owner of a shard, or returns `None` if there is none. The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// [`is_invalid`](crate::Error::is_invalid) if `index` is not less than the count. Otherwise
+    /// the errors of [`Shards`] and of [`Get`](crate::kv::Get).
+    pub fn owner(&self, index: usize) -> Call<Option<ShardOwner>> {
+        let keys = self.keys();
+        Call::new(&self.store.unfenced(), async move |context| {
+            let keys = keys?;
+            if index >= keys.count {
+                let text = format!("there is no shard {index}: the count is {}", keys.count);
+                return Err(Error::invalid(text));
+            }
+            let reads = [Op::get(keys.count_key.clone()), Op::get(keys.owner(index))];
+            let done = context.run(context.store.txn().then(reads)).await?;
+            keys.check_count(done.get(0)?.kv.as_ref())?;
+            Ok(done.get(1)?.kv.as_ref().map(ShardOwner::new))
+        })
+    }
+
+    /// Watches the owners of all shards from now on.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Shards`] and of [`ListAndWatch`](crate::watch::ListAndWatch).
+    pub fn watch(&self) -> Call<OwnerWatcher> {
+        let keys = self.keys();
+        Call::new(&self.store, async move |context| {
+            let keys = keys?;
+            let mirror = DirectoryMirror::open(&context, keys.directory.clone()).await?;
+            keys.check_count(mirror.get(&keys.count_key))?;
+            Ok(OwnerWatcher { keys, mirror, last: None, end_state: WatchEndState::default() })
+        })
+    }
+
+    /// Deletes the stored count, so that the next worker can choose another one.
+    ///
+    /// Returns `false` and changes nothing while a worker is registered or owns a shard.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Txn`](crate::txn::Txn). The count need not be the stored one.
+    pub fn reset(&self) -> Call<bool> {
+        let keys = self.keys();
+        Call::new(&self.store, async move |context| {
+            let ShardKeys { count_key, workers, owners, .. } = keys?;
+            let is_unused =
+                [workers, owners].map(|it| Compare::version(KeyRange::prefix(it)).equals(0));
+            let txn = context.store.txn().when(is_unused).then(Op::delete(count_key));
+            Ok(context.run(txn).await?.succeeded())
+        })
+    }
+
+    fn keys(&self) -> Result<ShardKeys> {
+        let Self { name, count, .. } = self;
+        if !(1..=MAX_SHARDS).contains(count) {
+            let text = format!("the number of shards is {count}: choose 1 to {MAX_SHARDS}");
+            return Err(Error::invalid(text));
+        }
+        Ok(ShardKeys {
+            name: name.clone(),
+            count: *count,
+            directory: name.directory()?,
+            count_key: name.key("count")?,
+            workers: name.key("workers/")?,
+            owners: name.key("owners/")?,
+        })
+    }
+}
+
+/// The keys of shards with a valid name and count.
+#[derive(Debug)]
+struct ShardKeys {
+    name: ObjectName,
+    count: usize,
+    directory: Bytes,
+    count_key: Bytes,
+    workers: Bytes,
+    owners: Bytes,
+}
+
+impl ShardKeys {
+    fn owner(&self, index: usize) -> Bytes {
+        [&self.owners[..], index.to_string().as_bytes()].concat().into()
+    }
+
+    /// Returns the key of the owner of each shard.
+    fn read_owners<'a>(&'a self, mirror: &'a DirectoryMirror) -> Vec<Option<&'a KeyValue>> {
+        let mut owners = vec![None; self.count];
+        for kv in mirror.below(&self.owners) {
+            let index = str::from_utf8(&kv.key()[self.owners.len()..]).ok();
+            if let Some(owner) = index.and_then(|it| owners.get_mut(it.parse::<usize>().ok()?)) {
+                *owner = Some(kv);
+            }
+        }
+        owners
+    }
+
+    /// Fails if another count is stored.
+    fn check_count(&self, stored: Option<&KeyValue>) -> Result<()> {
+        match stored.filter(|kv| kv.value() != self.count.to_string().as_bytes()) {
+            None => Ok(()),
+            Some(kv) => Err(Error::invalid(format!(
+                "\"{}\" has {} shards, not {}: use that count, or `reset` it without workers",
+                self.name.escape_ascii(),
+                kv.value().escape_ascii(),
+                self.count
+            ))),
+        }
+    }
+}
+
+/// A stream of the owners of all shards, returned by [`Shards::watch`].
+///
+/// Each item has the owner of every shard, by index. The first item is available at once, and
+/// another one follows after changes. A slow reader skips to the newest owners. The stream ends
+/// like a [`Watcher`](crate::watch::Watcher), except that a compaction does not end it. It also
+/// fails if workers store another count.
+///
+/// ```no_run
+/// # fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let users = store.shards("users", 1024);
+/// for owners in users.watch().wait()? {
+///     println!("alice is served by {:?}", owners?[users.shard_of("alice")]);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "a watcher ends when it is dropped"]
+pub struct OwnerWatcher {
+    keys: ShardKeys,
+    mirror: DirectoryMirror,
+    last: Option<Vec<Option<ShardOwner>>>,
+    end_state: WatchEndState,
+}
+
+impl OwnerWatcher {
+    /// Returns a future for the next owners. It returns `None` after the watcher has ended.
+    ///
+    /// Await the future, or block with [`wait`](Next::wait). Dropping it loses no item.
+    #[expect(clippy::should_implement_trait, reason = "returns a future, as for streams")]
+    pub fn next(&mut self) -> Next<'_, Self> {
+        Next::new(self)
+    }
+}
+
+impl Pull for OwnerWatcher {
+    type Item = Vec<Option<ShardOwner>>;
+
+    fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<Self::Item> {
+        let keys = &self.keys;
+        self.mirror.pull_state(waker, &mut self.last, |mirror| {
+            keys.check_count(mirror.get(&keys.count_key))?;
+            Ok(keys.read_owners(mirror).into_iter().map(|kv| kv.map(ShardOwner::new)).collect())
+        })
+    }
+
+    fn store(&self) -> &Store {
+        self.mirror.store()
+    }
+
+    fn end_state(&mut self) -> &mut WatchEndState {
+        &mut self.end_state
+    }
+}
+
+impl_stream!(OwnerWatcher);

@@ -1,0 +1,303 @@
+//! A worker: it compares the keys of the shards with the assignment, and removes the difference.
+//!
+//! The worker learns what it owns only from its mirror of the keys, never from a response. So a
+//! write with an unknown outcome needs no care. It has one watcher, one timer and one write in
+//! flight, whatever the number of its shards is.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+
+use super::assignment::assign;
+use super::slot::{ShardRun, ShardSlot, SlotAction};
+use super::{Shard, ShardKeys, Shards};
+use crate::api::call::{Call, wait_for_timer};
+use crate::api::watch::Pull;
+use crate::api::{
+    Compare, Fence, KeyValue, Op, SessionRef, Store, Txn, map_missing_lease, run_fenced,
+};
+use crate::coordination::group::{newest_by_name, register};
+use crate::coordination::guard::LockGuard;
+use crate::coordination::mirror::DirectoryMirror;
+use crate::coordination::role::{LOG_PAUSE, RoleBackoff, Tenure};
+use crate::coordination::wait_queue::EnterOptions;
+use crate::error::Result;
+use crate::ids::{LeaseId, Revision};
+use crate::time::Instant;
+
+/// The maximum number of shards that one transaction claims or releases.
+const MAX_BATCH: usize = 128;
+
+/// An upper bound for the bytes of one shard in a transaction, without its keys and its value.
+const SHARD_OVERHEAD_BYTES: usize = 96;
+
+/// Runs a worker for one tenure. Returns `Ok` only after a stop.
+pub(super) async fn serve<E: fmt::Display>(
+    shards: Shards,
+    name: String,
+    tenure: Tenure,
+    work: impl AsyncFnOnce(Shard) -> Result<(), E> + Clone,
+) -> Result<()> {
+    let mut worker = ShardWorker::start(&shards, name, &tenure).await?;
+    tenure.begin(None);
+    let mut stop = Box::pin(async move { tenure.stop.raised().await }.fuse());
+    let mut runs = FuturesUnordered::new();
+    let steps = poll_fn(move |context| {
+        if stop.as_mut().poll(context).is_ready() {
+            // Leave first, so that the others take each shard as soon as it is released.
+            (worker.registration, worker.is_outdated) = (None, true);
+        }
+        worker.poll_events(context)?;
+        let has_reconciled = std::mem::take(&mut worker.is_outdated);
+        if has_reconciled {
+            runs.extend(worker.reconcile()?.into_iter().map(|run| run.run(work.clone())));
+        }
+        while let Poll::Ready(Some((index, failure))) = runs.poll_next_unpin(context) {
+            worker.finish(index, failure);
+        }
+        if worker.registration.is_none() && runs.is_empty() {
+            // Closing the session releases the remaining shards with one write.
+            return Poll::Ready(Ok(()));
+        }
+        // A new write or timer starts with the next poll.
+        if has_reconciled || worker.is_outdated {
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    });
+    run_fenced(&shards.store, steps).await
+}
+
+struct ShardWorker {
+    store: Store,
+    keys: ShardKeys,
+    name: String,
+    session_ref: SessionRef,
+    grace: Duration,
+    /// `None` after a stop.
+    registration: Option<LockGuard>,
+    mirror: DirectoryMirror,
+    slots: Vec<Option<ShardSlot>>,
+    /// Whether something has happened since the last call of `reconcile`.
+    is_outdated: bool,
+    /// The write in flight, and the revision of the mirror from which it was derived.
+    write: Option<(Txn, Revision)>,
+    /// The next write waits until the mirror has this revision. Otherwise it would be a repeat.
+    awaited_revision: Revision,
+    /// After an error, the next write waits until this time.
+    retry_at: Option<Instant>,
+    backoff: RoleBackoff,
+    timer: Option<(Instant, Call<()>)>,
+    logged_at: Option<Instant>,
+}
+
+impl ShardWorker {
+    /// Registers the worker, and checks or stores the count.
+    async fn start(shards: &Shards, name: String, tenure: &Tenure) -> Result<Self> {
+        let (store, keys) = (shards.store.clone(), shards.keys()?);
+        // Register first: `reset` cannot delete the count after that.
+        let options =
+            EnterOptions { suffix: format!("-{}", keys.count), ..EnterOptions::default() };
+        let registration =
+            register(&store, &tenure.session, &keys.workers, &name, options)?.await?;
+        let directory = keys.directory.clone();
+        let open = async move |context| DirectoryMirror::open(&context, directory).await;
+        let mirror = Call::new(&store, open).await?;
+        let key = || keys.count_key.clone();
+        keys.check_count(mirror.get(&key()))?;
+        if mirror.get(&key()).is_none() {
+            let txn = store.txn().when(Compare::absent(key()));
+            let done =
+                txn.then(Op::put(key(), keys.count.to_string())).or_else(Op::get(key())).await?;
+            if !done.succeeded() {
+                keys.check_count(done.get(0)?.kv.as_ref())?;
+            }
+        }
+        Ok(Self {
+            session_ref: SessionRef::new(&store, &tenure.session)?,
+            slots: (0..keys.count).map(|_| None).collect(),
+            store,
+            keys,
+            name,
+            grace: tenure.grace,
+            registration: Some(registration),
+            mirror,
+            is_outdated: true,
+            write: None,
+            awaited_revision: Revision::default(),
+            retry_at: None,
+            backoff: RoleBackoff::default(),
+            timer: None,
+            logged_at: None,
+        })
+    }
+
+    /// Polls the mirror, the write and the timer.
+    fn poll_events(&mut self, context: &mut Context<'_>) -> Result<()> {
+        if let Some((txn, derived_at)) = &mut self.write
+            && let Poll::Ready(result) = Pin::new(txn).poll(context)
+        {
+            match result.map_err(map_missing_lease) {
+                Ok(done) => {
+                    // If a condition has failed, the mirror lacks a change.
+                    self.awaited_revision =
+                        if done.succeeded() { done.header.revision } else { derived_at.next() };
+                    self.backoff = RoleBackoff::default();
+                }
+                Err(error) if error.is_lost() || !error.is_transient() => return Err(error),
+                Err(error) => {
+                    let pause = self.backoff.next_pause(Duration::ZERO);
+                    self.retry_at = Some(self.store.now().after(pause));
+                    self.log(None, &error);
+                }
+            }
+            (self.write, self.is_outdated) = (None, true);
+        }
+        while let Poll::Ready(changed) = self.mirror.poll_item(context) {
+            changed?;
+            self.is_outdated = true;
+        }
+        if let Some((_, timer)) = &mut self.timer
+            && let Poll::Ready(expired) = Pin::new(timer).poll(context)
+        {
+            expired?;
+            (self.timer, self.is_outdated) = (None, true);
+        }
+        Ok(())
+    }
+
+    /// Stops, releases and claims shards. Returns the work to start.
+    fn reconcile(&mut self) -> Result<Vec<ShardRun>> {
+        let (now, lease) = (self.store.now(), self.session_ref.lease());
+        let owners: Vec<Option<(LeaseId, Revision)>> = (self.keys.read_owners(&self.mirror).iter())
+            .map(|owner| owner.map(|kv| (kv.lease(), kv.create_revision())))
+            .collect();
+        let is_assigned = self.own_assignment(&owners)?;
+        let (mut runs, mut releases, mut claims) = (Vec::new(), Vec::new(), Vec::new());
+        for (index, owner) in owners.into_iter().enumerate() {
+            let token = owner.filter(|owner| owner.0 == lease).map(|owner| owner.1);
+            if let (None, Some(token)) = (&self.slots[index], token) {
+                let (session_ref, key) = (self.session_ref.clone(), self.keys.owner(index));
+                let fence = Fence::watched_by_holder(&self.store, session_ref, key, token)?;
+                self.slots[index] = Some(ShardSlot::new(fence, now));
+            }
+            let Some(slot) = &mut self.slots[index] else {
+                if is_assigned[index] && owner.is_none() {
+                    claims.push(index);
+                }
+                continue;
+            };
+            let is_owned = token == Some(slot.token());
+            if !is_owned {
+                slot.mark_lost();
+            } else if !is_assigned[index] {
+                slot.stop(now.after(self.grace));
+            }
+            match slot.advance(now, index) {
+                SlotAction::Wait => {}
+                SlotAction::Start(run) => runs.push(run),
+                SlotAction::Release if is_owned => releases.push((index, slot.token())),
+                SlotAction::Release => (self.slots[index], self.is_outdated) = (None, true),
+            }
+        }
+        self.retry_at.take_if(|at| *at <= now);
+        let revision = self.mirror.revision;
+        if self.write.is_none() && self.retry_at.is_none() && revision >= self.awaited_revision {
+            let txn = self.release_txn(&releases).or_else(|| self.claim_txn(&claims));
+            self.write = txn.map(|txn| (txn, revision));
+        }
+        self.set_timer(now);
+        Ok(runs)
+    }
+
+    /// Returns for each shard whether this worker should own it. Fails if it is not registered.
+    fn own_assignment(&mut self, owners: &[Option<(LeaseId, Revision)>]) -> Result<Vec<bool>> {
+        let Some(registration) = &self.registration else { return Ok(vec![false; owners.len()]) };
+        let entry = registration.entry();
+        if !self.mirror.get(&entry.key).is_some_and(|kv| entry.matches(kv)) {
+            return Err(entry.lost_error());
+        }
+        // A worker with another count is about to be refused.
+        let suffix = format!("-{}", self.keys.count);
+        let has_count = |kv: &&KeyValue| kv.key().ends_with(suffix.as_bytes());
+        let registered = newest_by_name(self.mirror.below(&self.keys.workers).filter(has_count));
+        let workers: BTreeMap<LeaseId, usize> =
+            registered.values().map(|kv| kv.lease()).zip(0..).collect();
+        let count = registered.len();
+        let Some(own) = workers.get(&self.session_ref.lease()) else {
+            self.log(None, &"a newer worker has the same name: give each worker its own name");
+            return Ok(vec![false; owners.len()]);
+        };
+        let owners: Vec<_> =
+            owners.iter().map(|it| workers.get(&it.as_ref()?.0).copied()).collect();
+        Ok(assign(count, &owners).into_iter().map(|worker| worker == Some(*own)).collect())
+    }
+
+    fn release_txn(&self, releases: &[(usize, Revision)]) -> Option<Txn> {
+        let mut txn = (!releases.is_empty()).then(|| self.store.unfenced().txn())?;
+        for (index, token) in releases.iter().take(self.batch_len()) {
+            let key = self.keys.owner(*index);
+            txn = txn
+                .when(Compare::create_revision(key.clone()).equals(*token))
+                .then(Op::delete(key));
+        }
+        Some(txn)
+    }
+
+    fn claim_txn(&self, claims: &[usize]) -> Option<Txn> {
+        let mut txn = (!claims.is_empty()).then(|| self.store.txn())?;
+        for key in claims.iter().take(self.batch_len()).map(|index| self.keys.owner(*index)) {
+            txn = txn.when(Compare::absent(key.clone()));
+            txn = txn.then(Op::put(key, self.name.clone()).lease(self.session_ref.lease()));
+        }
+        Some(txn)
+    }
+
+    /// Returns how many shards fit in a transaction. Half of the bytes are left for fences.
+    fn batch_len(&self) -> usize {
+        let limits = self.store.limits();
+        let key_bytes = self.store.scope().prefix_len() + self.keys.owners.len();
+        let shard_bytes = 2 * key_bytes + self.name.len() + SHARD_OVERHEAD_BYTES;
+        (limits.max_request_bytes / 2 / shard_bytes).min(limits.max_txn_ops).clamp(1, MAX_BATCH)
+    }
+
+    fn set_timer(&mut self, now: Instant) {
+        let due =
+            self.slots.iter().flatten().filter_map(|slot| slot.due).chain(self.retry_at).min();
+        if due != self.timer.as_ref().map(|(due, _)| *due) {
+            self.timer = due.map(|due| {
+                let span = due.since(now);
+                let store = self.store.clone();
+                (due, Call::new(&self.store, async move |_| wait_for_timer(&store, span).await))
+            });
+        }
+    }
+
+    /// Records that the future of the work of a shard is gone.
+    fn finish(&mut self, index: usize, failure: Option<String>) {
+        let slot = self.slots[index].as_mut().expect("a slot outlives its work");
+        slot.finish(self.store.now(), failure.is_some());
+        self.is_outdated = true;
+        if let Some(failure) = failure {
+            self.log(Some(index), &failure);
+        }
+    }
+
+    fn log(&mut self, shard: Option<usize>, error: &dyn fmt::Display) {
+        let now = self.store.now();
+        if self.logged_at.is_none_or(|at| now.since(at) >= LOG_PAUSE) {
+            self.logged_at = Some(now);
+            let (shards, worker) = (self.keys.name.escape_ascii(), &self.name);
+            tracing::warn!(
+                %shards, %worker, shard, %error,
+                "a worker of shards continues after an error"
+            );
+        }
+    }
+}

@@ -187,6 +187,13 @@ impl Fence {
         if let Err(error) = self.store.scope().check_fences() {
             return error;
         }
+        if let Some((job, _)) = JobKey::parse(&self.key) {
+            let (id, token) = (job.id.escape_ascii(), self.token());
+            return self.session_ref.lost_error(format!(
+                "the claim of job \"{id}\" with token {token} has ended: the job is finished or \
+                 cancelled, its time limit has passed, or its session has ended"
+            ));
+        }
         let directory = self.key.iter().rposition(|byte| *byte == b'/').unwrap_or(self.key.len());
         let name = ReservedKey::parse(&self.key).map_or(self.key.slice(..directory), |it| it.name);
         let name = name.escape_ascii();

@@ -28,6 +28,10 @@ impl Store {
         self.with_scope(self.scope.with_fence(None))
     }
 
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.scope.fence().is_some()
+    }
+
     /// Returns whether both handles use the same node or client.
     pub(crate) fn is_on_node_of(&self, other: &Self) -> bool {
         std::ptr::addr_eq(Arc::as_ptr(&self.backend), Arc::as_ptr(&other.backend))

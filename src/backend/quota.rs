@@ -12,10 +12,13 @@
 //!
 //! | write | limit of the live data |
 //! |---|---|
-//! | adds nothing, or only changes the state of a job | none |
-//! | a lease or a lock, which a client may need before it can delete; a long reason | an eighth more |
+//! | adds nothing, grants a lease, or only changes the state of a job | none |
+//! | a lock, which a client may need before it can delete; a long reason | an eighth more |
 //! | replaces or deletes at least as much as it adds | a sixteenth more |
 //! | any other | the quota |
+//!
+//! The errors of failed jobs can take the live data beyond all these limits. A worker must still be
+//! able to open a session then.
 //!
 //! The third kind is an estimate: concurrent writes can all count the same deleted key. Its limit
 //! keeps them from taking the reserve of the second kind.
@@ -33,7 +36,7 @@ use crate::vec_map::VecSet;
 const VERSION_BYTES: usize = 256;
 const LEASE_BYTES: usize = 64;
 
-/// The most that a write may add if it uses the reserve of leases, locks and failures.
+/// The most that a write may add if it uses the reserve of locks and long reasons.
 const MAX_RESERVE_BYTES: usize = 16 << 10;
 
 /// The number of keys of a deleted range that count as freed.
@@ -80,7 +83,6 @@ fn added_bytes(reader: &MvccReader, command: &Command) -> usize {
         Command::Put(put) => put_bytes(reader, put),
         Command::Txn(txn) => txn_bytes(reader, txn),
         Command::Job(job) => job_bytes(job),
-        Command::Grant { .. } => LEASE_BYTES,
         Command::ExtendedPut(it) => put_bytes(reader, &it.put) + lease_bytes(it),
         _ => 0,
     }

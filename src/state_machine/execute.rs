@@ -2,7 +2,7 @@
 
 use super::client_origins::ClientWrite;
 use super::dedup::Execution;
-use super::queue::{JobContext, JobStep};
+use super::queue::{JobContext, JobStep, JobValidator};
 use super::unfinished::{
     ChangeStep, CommandProgress, CommandSource, LargeCommand, UnfinishedCommand,
 };
@@ -98,7 +98,7 @@ impl StateMachine {
         match command {
             Command::Put(put) => Ok(put.apply(mvcc, leases)),
             Command::Delete(_) | Command::Txn(_) => self.start_proposal(proposal, client, command),
-            Command::Job(job) => Ok(match job.validate(&mvcc.view(), 0) {
+            Command::Job(job) => Ok(match JobValidator::default().validate(&job, &mvcc.view()) {
                 Ok(()) => {
                     let max_changes = self.limits.max_changes;
                     CommandResponse::Job(self.change_jobs(max_changes, |step| step.run(&job, 0)))

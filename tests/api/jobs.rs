@@ -28,6 +28,7 @@ test_both! {
     an_orderly_stop_costs_no_attempt,
     the_neighbors_of_a_job_that_kills_its_worker_finish,
     workers_drain_a_queue_at_the_quota,
+    a_worker_starts_after_all_jobs_of_a_full_store_have_failed,
 }
 
 test_both! {
@@ -363,4 +364,19 @@ async fn workers_drain_a_queue_at_the_quota(via: Via) -> Result<()> {
     assert_eq!(jobs.counts().await?, JobCounts::default());
     jobs.enqueue(vec![7; 20_000]).await?;
     Ok(())
+}
+
+/// LSE-25: the errors of small jobs take the live data far beyond the quota.
+async fn a_worker_starts_after_all_jobs_of_a_full_store_have_failed(via: Via) -> Result<()> {
+    let (_cluster, stores) = via.open_with(1, |_, config| config.quota_bytes(1 << 20));
+    stores[0].put("data", vec![7; 980_000]).await?;
+    let jobs = stores[0].queue("jobs");
+    let add = |count| stores[0].txn().then(Vec::from_iter((0..count).map(|_| jobs.enqueue(""))));
+    while add(10).await.is_ok() {}
+    let worker = jobs.work(async |_| Err("x".repeat(1000))).max_attempts(1);
+    worker.concurrency(64).until(drained(&jobs)).await?;
+    let session = stores[0].session(TTL).await?;
+    assert!(stores[0].lock("l").try_acquire(&session).await.unwrap_err().is_no_space());
+    jobs.retry(&jobs.list(JobState::Dead).await?[0].id).await?;
+    Ok(jobs.work(async |_| anyhow::Ok(())).until(drained(&jobs)).await?)
 }

@@ -59,7 +59,7 @@ impl JobCounts {
 pub struct JobInfo {
     /// The id that was chosen or generated.
     pub id: String,
-    /// Where the job is on its way.
+    /// The current state.
     pub state: JobState,
     /// The [priority](super::Enqueue::priority).
     pub priority: u16,

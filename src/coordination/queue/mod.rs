@@ -45,7 +45,7 @@ use crate::state_machine::{Command, CommandResponse};
 /// ```text
 ///   enqueue ─► delayed ─► ready ─► claimed ─► done
 ///                 ▲         ▲         │
-///                 │         └─────────┤ released, or its worker has stopped in order
+///                 │         └─────────┤ released, or its worker has stopped gracefully
 ///                 └───────────────────┤ failed, too slow, or its worker has died: one attempt
 ///                                     └─► dead, after the last attempt or a permanent failure
 /// ```

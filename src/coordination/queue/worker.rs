@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, TryStreamExt, future};
 
@@ -15,8 +16,10 @@ use super::Queue;
 use super::claim::{ClaimOptions, Consumer, claim_options};
 use super::job::{HeldClaim, Job, panic_reason};
 use crate::api::call::{CallContext, wait_for_timer};
-use crate::api::{SessionRef, Store, run_fenced};
-use crate::coordination::role::{RoleBackoff, RoleLoop, StopSignal, Tenure, keep_role, run_unless};
+use crate::api::{SessionRef, run_fenced};
+use crate::coordination::role::{
+    LogLimit, RoleBackoff, RoleLoop, StopSignal, Tenure, keep_role, run_unless,
+};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::JobChange;
 use crate::sync::Mutex;
@@ -115,52 +118,105 @@ async fn serve<T: ?Sized, E: Into<WorkFailure>>(
         let text = format!("the concurrency is {concurrency} (limit 1 to {MAX_CONCURRENCY})");
         return Err(Error::invalid(text));
     }
-    let (store, stop) = (&queue.store, &tenure.stop);
-    let session_ref = SessionRef::new(store, &tenure.session)?;
+    let worker = Worker {
+        context: CallContext::new(queue.store.clone()),
+        name: queue.name.clone(),
+        stop: tenure.stop.clone(),
+        claim_log: LogLimit::default(),
+        failure_log: LogLimit::default(),
+    };
+    let session_ref = SessionRef::new(&queue.store, &tenure.session)?;
     let slots = FuturesUnordered::new();
     for _ in 0..concurrency {
-        let consumer =
-            Consumer::new(queue.clone(), session_ref.clone(), options, Some(stop.clone()))?;
-        slots.push(run_slot(consumer, store.clone(), stop.clone(), work.clone()));
+        let stop = Some(worker.stop.clone());
+        let consumer = Consumer::new(queue.clone(), session_ref.clone(), options, stop)?;
+        slots.push(worker.run_slot(consumer, work.clone()));
     }
     tenure.begin(None);
-    run_fenced(store, slots.try_collect()).await
+    run_fenced(&queue.store, slots.try_collect()).await
 }
 
-/// Runs one job after the other, until the worker stops.
-async fn run_slot<T: ?Sized, E: Into<WorkFailure>>(
-    mut consumer: Consumer<T>,
-    store: Store,
+/// What the slots of a worker share.
+struct Worker {
+    context: CallContext,
+    name: Bytes,
     stop: StopSignal,
-    work: impl AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
-) -> Result<()> {
-    let (context, mut finished) = (CallContext::new(store), None);
-    loop {
-        // Neither write waits for the other, so both share a commit.
-        let report = report(&context.store, finished.take());
-        let next = run_unless(stop.raised(), next_job(&mut consumer, &context));
-        let Ok(job) = future::join(report, next).await.1 else { return Ok(()) };
-        let job = job?;
-        let held = ReleaseOnDrop(Arc::clone(&job.claim));
-        if stop.is_raised() {
-            return Ok(());
-        }
-        let work = work.clone();
-        let outcome =
-            run_unless_lost(&held.0, async move { work(job).await.map_err(describe) }).await;
-        finished = outcome.filter(|_| !held.0.has_ended()).map(|outcome| (held, outcome));
-    }
+    claim_log: LogLimit,
+    failure_log: LogLimit,
 }
 
-/// Claims a job. A failed request must not end the session, which the other slots need.
-async fn next_job<T: ?Sized>(consumer: &mut Consumer<T>, context: &CallContext) -> Result<Job<T>> {
-    let mut backoff = RoleBackoff::default();
-    loop {
-        match consumer.next(context).await {
-            Err(error) if error.is_transient() && !error.is_lost() => {}
-            result => return result,
+impl Worker {
+    /// Runs one job after the other, until the worker stops.
+    async fn run_slot<T: ?Sized, E: Into<WorkFailure>>(
+        &self,
+        mut consumer: Consumer<T>,
+        work: impl AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
+    ) -> Result<()> {
+        let mut finished = None;
+        loop {
+            // Neither write waits for the other, so both share a commit.
+            let next = run_unless(self.stop.raised(), self.next_job(&mut consumer));
+            let Ok(next) = future::join(self.report(finished.take()), next).await.1 else {
+                return Ok(());
+            };
+            let (held, job) = next?;
+            if self.stop.is_raised() {
+                drop(held);
+                return Ok(());
+            }
+            let work = work.clone();
+            let work = async move { work(job).await.map_err(describe) };
+            finished = run_unless_lost(&held.0, work).await.map(|outcome| (held, outcome));
         }
-        wait_for_timer(&context.store, backoff.next_pause(Duration::ZERO)).await?;
+    }
+
+    /// Claims a job. A failed request must not end the session, which the other slots need.
+    ///
+    /// The guard is first in the result, so that it is dropped before the job, which would fail.
+    async fn next_job<T: ?Sized>(
+        &self,
+        consumer: &mut Consumer<T>,
+    ) -> Result<(ReleaseOnDrop, Job<T>)> {
+        let (store, mut backoff) = (&self.context.store, RoleBackoff::default());
+        loop {
+            match consumer.next(&self.context).await {
+                Ok(job) => return Ok((ReleaseOnDrop(Arc::clone(&job.claim)), job)),
+                Err(error) if error.is_lost() || !error.is_transient() => return Err(error),
+                Err(error) if self.claim_log.allows(store.now()) => {
+                    let queue = self.name.escape_ascii();
+                    tracing::warn!(%queue, %error, "a worker cannot claim a job");
+                }
+                Err(_) => {}
+            }
+            wait_for_timer(store, backoff.next_pause(Duration::ZERO)).await?;
+        }
+    }
+
+    /// Acknowledges or fails a job, unless its work has done so.
+    ///
+    /// After an error, the backend repeats the write, so that the next job can start.
+    async fn report(&self, finished: Option<(ReleaseOnDrop, Result<(), String>)>) {
+        let Some((ReleaseOnDrop(claim), outcome)) = &finished else { return };
+        let store = &self.context.store;
+        if let Err(error) = outcome
+            && self.failure_log.allows(store.now())
+        {
+            let (queue, job) = (self.name.escape_ascii(), claim.id());
+            tracing::warn!(%queue, job, error, "a job has failed");
+        }
+        let change = || match outcome {
+            Ok(()) => JobChange::Ack(claim.to_ref()),
+            Err(reason) => claim.failure(reason, false),
+        };
+        if claim.has_ended() || claim.end(change()).await.is_ok() {
+            return;
+        }
+        match outcome {
+            Err(reason) => claim.fail_in_background(reason),
+            // A write of the backend lacks the fence of the handle, so the job is released instead.
+            Ok(()) if store.is_fenced() => {}
+            Ok(()) => claim.end_in_background(change),
+        }
     }
 }
 
@@ -184,27 +240,6 @@ async fn run_unless_lost(
         lost.map_or(Poll::Pending, |lost| Pin::new(lost).poll(context).map(|()| None))
     })
     .await
-}
-
-/// Acknowledges or fails a job, and repeats that as long as the claim lasts.
-async fn report(store: &Store, finished: Option<(ReleaseOnDrop, Result<(), String>)>) {
-    let Some((ReleaseOnDrop(claim), outcome)) = &finished else { return };
-    let mut backoff = RoleBackoff::default();
-    loop {
-        let change = match outcome {
-            Ok(()) => JobChange::Ack(claim.to_ref()),
-            Err(reason) => claim.failure(reason, false),
-        };
-        let error = match (claim.end(change).await, outcome) {
-            (Ok(()), _) => return,
-            (Err(_), Err(reason)) => return claim.fail_in_background(reason),
-            (Err(error), Ok(())) => error,
-        };
-        let pause = wait_for_timer(store, backoff.next_pause(Duration::ZERO));
-        if error.is_lost() || !error.is_transient() || pause.await.is_err() {
-            return;
-        }
-    }
 }
 
 /// Returns the text of an error, with the causes that the text lacks.

@@ -28,7 +28,7 @@ use self::handle::RoleControl;
 pub use self::handle::{RoleHandle, RoleStatus};
 pub(super) use self::stop::{StopSignal, run_unless};
 use self::tenure::TenureRunner;
-pub(super) use self::tenure::{LOG_PAUSE, RoleBackoff, Tenure};
+pub(super) use self::tenure::{LogLimit, RoleBackoff, Tenure};
 pub use self::work_error::WorkError;
 use crate::api::Store;
 use crate::api::call::polled_after_completion;

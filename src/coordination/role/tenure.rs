@@ -10,6 +10,7 @@ use crate::api::call::wait_for_timer;
 use crate::api::{Session, SessionRef, Store};
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
+use crate::sync::Mutex;
 use crate::time::Instant;
 
 /// The first pause after a failure, so that immediate errors cause no busy loop.
@@ -19,7 +20,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// The minimum time between two log events about the same kind of error.
-pub(in crate::coordination) const LOG_PAUSE: Duration = Duration::from_secs(60);
+const LOG_PAUSE: Duration = Duration::from_secs(60);
 
 /// A shorter stall timeout would take ordinary delays of the scheduler for stalls.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -164,6 +165,21 @@ async fn report_polls(store: &Store, session_ref: &SessionRef, options: &RoleOpt
         if let Err(error) = wait_for_timer(store, interval).await {
             return error;
         }
+    }
+}
+
+/// Allows one log event a minute.
+#[derive(Debug, Default)]
+pub(in crate::coordination) struct LogLimit(Mutex<Option<Instant>>);
+
+impl LogLimit {
+    pub(in crate::coordination) fn allows(&self, now: Instant) -> bool {
+        let mut last = self.0.lock();
+        let is_allowed = last.is_none_or(|last| now.since(last) >= LOG_PAUSE);
+        if is_allowed {
+            *last = Some(now);
+        }
+        is_allowed
     }
 }
 

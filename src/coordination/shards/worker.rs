@@ -25,7 +25,7 @@ use crate::api::{
 use crate::coordination::group::{newest_by_name, register};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::mirror::DirectoryMirror;
-use crate::coordination::role::{LOG_PAUSE, RoleBackoff, Tenure};
+use crate::coordination::role::{LogLimit, RoleBackoff, Tenure};
 use crate::coordination::wait_queue::EnterOptions;
 use crate::error::Result;
 use crate::ids::{LeaseId, Revision};
@@ -94,7 +94,7 @@ struct ShardWorker {
     retry_at: Option<Instant>,
     backoff: RoleBackoff,
     timer: Option<(Instant, Call<()>)>,
-    logged_at: Option<Instant>,
+    log_limit: LogLimit,
 }
 
 impl ShardWorker {
@@ -134,7 +134,7 @@ impl ShardWorker {
             retry_at: None,
             backoff: RoleBackoff::default(),
             timer: None,
-            logged_at: None,
+            log_limit: LogLimit::default(),
         })
     }
 
@@ -289,10 +289,8 @@ impl ShardWorker {
         }
     }
 
-    fn log(&mut self, shard: Option<usize>, error: &dyn fmt::Display) {
-        let now = self.store.now();
-        if self.logged_at.is_none_or(|at| now.since(at) >= LOG_PAUSE) {
-            self.logged_at = Some(now);
+    fn log(&self, shard: Option<usize>, error: &dyn fmt::Display) {
+        if self.log_limit.allows(self.store.now()) {
             let (shards, worker) = (self.keys.name.escape_ascii(), &self.name);
             tracing::warn!(
                 %shards, %worker, shard, %error,

@@ -36,7 +36,7 @@ use bytes::Bytes;
 
 pub use self::index::JobIndex;
 pub use self::record::{JobKey, JobPart, JobRecord, JobState, RetryPolicy};
-pub(super) use self::step::{JobContext, JobStep};
+pub(super) use self::step::{JobContext, JobStep, JobValidator};
 use super::lease::MAX_TTL_MS;
 use super::reserved::ReservedKind;
 use crate::codec::impl_encode;
@@ -88,7 +88,7 @@ pub enum JobChange {
     Cancel { id: Bytes },
     /// Makes a dead or delayed job ready. A dead one has all its attempts again.
     Retry { id: Bytes },
-    /// Deletes some of the jobs: see [`CLEARED_KEYS`]. It is no operation of a transaction.
+    /// Deletes some of the jobs: see [`CLEARED_KEYS`]. It cannot be an operation of a transaction.
     Clear,
 }
 
@@ -172,11 +172,11 @@ impl JobCommand {
         check_directory(&self.queue)?;
         match &self.change {
             JobChange::Enqueue(NewJob { id, delay, .. }) => {
-                if id.first() == Some(&GENERATED_ID_PREFIX) {
+                if id.first() == Some(&GENERATED_ID_PREFIX) || str::from_utf8(id).is_err() {
                     let id = id[..id.len().min(MAX_ID_BYTES)].escape_ascii();
                     return Err(Error::invalid(format!(
-                        "the id \"{id}\" begins with \"~\", which marks generated ids: choose \
-                         another one"
+                        "the id \"{id}\" must be text that does not begin with \"~\", which marks \
+                         generated ids"
                     )));
                 }
                 check_len("id of a job", id, MAX_ID_BYTES).and(check_span("delay", *delay))
@@ -238,7 +238,7 @@ pub fn check_directory(queue: &[u8]) -> Result<()> {
         return Ok(());
     }
     let queue = queue.escape_ascii();
-    Err(Error::invalid(format!("\"{queue}\" is no queue: its scope must not be a reserved key")))
+    Err(Error::invalid(format!("\"{queue}\" is not a queue: its scope must not be a reserved key")))
 }
 
 /// Fails if a put or a deletion of this key would change a queue.

@@ -1,5 +1,7 @@
 //! The transitions of jobs. Each one makes up to three changes, in logarithmic time.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 
 use super::index::JobIndex;
@@ -42,7 +44,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         Self { step, index: jobs.index, now: jobs.now }
     }
 
-    /// Runs a [valid](JobCommand::validate) command. `position` counts the enqueues before it.
+    /// Runs a [valid](JobValidator) command. `position` counts the enqueues before it.
     pub(in crate::state_machine) fn run(
         &mut self,
         command: &JobCommand,
@@ -232,30 +234,22 @@ impl<'s, 'a> JobStep<'s, 'a> {
     }
 }
 
-impl JobCommand {
-    /// Checks everything that can fail, on the state before the command or its transaction.
-    ///
-    /// `added` is the number of jobs that the transaction adds to the queue before this operation.
+/// Checks everything that can fail in the job commands of one entry, on the state before it.
+#[derive(Default)]
+pub(in crate::state_machine) struct JobValidator<'c> {
+    /// The number of jobs that the commands so far add to each queue, and their chosen ids.
+    added: BTreeMap<&'c [u8], (u64, BTreeSet<&'c [u8]>)>,
+}
+
+impl<'c> JobValidator<'c> {
     pub(in crate::state_machine) fn validate(
-        &self,
+        &mut self,
+        command: &'c JobCommand,
         view: &MvccView<'_>,
-        added: u64,
     ) -> Result<(), Rejection> {
-        let queue = &self.queue[..];
-        match &self.change {
-            JobChange::Enqueue(job @ NewJob { max_len: Some(limit), .. }) => {
-                let count = |part: JobPart| {
-                    let all = Query::new(KeyRange::prefix(part.prefix(queue)));
-                    let page = view.query(&Query { count_only: true, ..all });
-                    page.expect("the newest state is readable").count
-                };
-                let dead = count(JobPart::State(JobState::Dead));
-                let len = count(JobPart::Value).saturating_sub(dead) + added;
-                if len >= *limit && !job.is_duplicate(queue, view) {
-                    return Err(Rejection::QueueFull { len, limit: *limit });
-                }
-                Ok(())
-            }
+        let queue = &command.queue[..];
+        match &command.change {
+            JobChange::Enqueue(job) => self.add(queue, job, view),
             JobChange::Ack(claim)
             | JobChange::Fail { claim, .. }
             | JobChange::Extend { claim, .. } => {
@@ -263,6 +257,31 @@ impl JobCommand {
             }
             _ => Ok(()),
         }
+    }
+
+    fn add(
+        &mut self,
+        queue: &'c [u8],
+        job: &'c NewJob,
+        view: &MvccView<'_>,
+    ) -> Result<(), Rejection> {
+        let (added, ids) = self.added.entry(queue).or_default();
+        if !job.id.is_empty() && (!ids.insert(&job.id) || job.is_duplicate(queue, view)) {
+            return Ok(());
+        }
+        if let Some(limit) = job.max_len {
+            let count = |part: JobPart| {
+                let all = Query::new(KeyRange::prefix(part.prefix(queue)));
+                let page = view.query(&Query { count_only: true, ..all });
+                page.expect("the newest state is readable").count
+            };
+            let len = count(JobPart::Value).saturating_sub(count(JobPart::State(JobState::Dead)));
+            if len + *added >= limit {
+                return Err(Rejection::QueueFull { len: len + *added, limit });
+            }
+        }
+        *added += 1;
+        Ok(())
     }
 }
 

@@ -259,6 +259,12 @@ fn a_transaction_that_exceeds_the_maximum_length_changes_nothing() {
         crate::state_machine::txn::TxnCommandResponse { responses: Vec::new(), ..response.clone() };
     let rebuilt = txn(2).rebuild_response(CommandResponse::Txn(recorded));
     assert_eq!(rebuilt, Some(CommandResponse::Txn(response)), "a repeat has the generated ids");
+
+    tester.apply(&Command::Job(job(new_job("a", 0))));
+    let named = |id: &'static str| NewJob { id: id.into(), max_len: Some(4), ..NewJob::default() };
+    let success = ["a", "b", "b"].map(|id| OpCommand::Job(job(JobChange::Enqueue(named(id)))));
+    let duplicates = TxnCommand { success: success.into(), ..TxnCommand::default() };
+    assert!(matches!(tester.apply(&Command::Txn(duplicates)), CommandResponse::Txn(_)));
 }
 
 /// JOB-12
@@ -277,6 +283,10 @@ fn no_member_accepts_a_plain_write_of_a_job() {
         txn(OpCommand::Job(job(JobChange::Clear))),
         Command::Job(JobCommand { queue: "data/".into(), change: JobChange::Clear }),
         Command::Job(job(new_job("~0000000000000009", 0))),
+        Command::Job(job(JobChange::Enqueue(NewJob {
+            id: vec![0xff].into(),
+            ..NewJob::default()
+        }))),
     ] {
         decode_command(tester.encode(&command)).unwrap_err();
     }

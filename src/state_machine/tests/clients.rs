@@ -11,7 +11,7 @@ use crate::test_effort::proptest_cases;
 const ORIGIN: Index = Index::new(2);
 
 fn machine_with_client() -> StateMachine {
-    let mut machine = ticked_machine();
+    let mut machine = StateMachine::new(genesis());
     propose(&mut machine, 1, &Command::OpenOrigin { name: "app".into() }, None);
     machine
 }
@@ -49,7 +49,13 @@ proptest! {
         commands in proptest::collection::vec(command(), 1..20),
         sent in proptest::collection::vec((any::<prop::sample::Index>(), 1_u64..=3), 1..50),
     ) {
-        let (mut machine, mut expected) = (machine_with_client(), machine_with_client());
+        let [mut machine, mut expected] = [(); 2].map(|()| {
+            let mut machine = machine_with_client();
+            let (id, (index, term)) = (LeaseId::new(1), machine.applied());
+            machine.state.leases.tick(term, 0, 0);
+            machine.state.leases.grant(id, index, 1000, b"", b"app", term).unwrap();
+            machine
+        });
         let mut responses = std::collections::BTreeMap::new();
         for (which, node) in sent {
             let which = which.index(commands.len());

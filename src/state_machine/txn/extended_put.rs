@@ -24,7 +24,7 @@ pub struct ExtendedPutCommand {
     pub put: PutCommand,
 }
 
-// `Command::encoded_starts_lease_ttl` needs the TTL first.
+// `Command::encoded_reads_clock` needs the TTL first.
 impl_encode!(struct ExtendedPutCommand { ttl, scope, if_absent, put });
 
 impl ExtendedPutCommand {

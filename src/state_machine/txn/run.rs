@@ -1,6 +1,5 @@
 //! Validating and running a transaction.
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -14,7 +13,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, ReadError};
 use crate::state_machine::lease::LeaseTable;
-use crate::state_machine::queue::{JobContext, JobStep};
+use crate::state_machine::queue::{JobContext, JobStep, JobValidator};
 use crate::state_machine::reserved::protected_prefix;
 use crate::state_machine::unfinished::{ChangeStep, LOOKUP_COST};
 use crate::state_machine::{AttributeTable, CommandResponse, Rejection};
@@ -135,26 +134,19 @@ impl DeleteCommand {
 
 impl TxnCommand {
     /// Checks that the chosen branches can run: step 2 of the module documentation.
-    ///
-    /// `enqueued` counts the enqueues so far, by their queues.
     fn validate<'t>(
         &'t self,
         path: &mut impl Iterator<Item = bool>,
         view: &MvccView<'_>,
         check_lease: LeaseCheck<'_>,
-        enqueued: &mut BTreeMap<&'t Bytes, u64>,
+        jobs: &mut JobValidator<'t>,
     ) -> Result<(), PlanError> {
         self.branch(path.next() == Some(true)).iter().try_for_each(|op| match op {
             OpCommand::Range(query) => validate_read(query, view),
             OpCommand::Put(put) => Ok(put.validate(view, check_lease)?),
             OpCommand::Delete(_) => Ok(()),
-            OpCommand::Job(job) => {
-                let added = enqueued.entry(&job.queue).or_default();
-                job.validate(view, *added)?;
-                *added += u64::from(job.new_job().is_some());
-                Ok(())
-            }
-            OpCommand::Txn(txn) => txn.validate(path, view, check_lease, enqueued),
+            OpCommand::Job(job) => Ok(jobs.validate(job, view)?),
+            OpCommand::Txn(txn) => txn.validate(path, view, check_lease, jobs),
         })
     }
 }
@@ -344,7 +336,7 @@ fn plan(
     if is_decided {
         let check_lease = |key: &[u8], id| step.check_lease(key, id);
         let path = &mut decision.path.iter().copied();
-        txn.validate(path, &step.view(), &check_lease, &mut BTreeMap::new())?;
+        txn.validate(path, &step.view(), &check_lease, &mut JobValidator::default())?;
     }
     Ok(is_decided)
 }

@@ -110,6 +110,7 @@ fn failed_requests_are_repeated_and_end_no_other_job() {
     enqueue(&queue, "short");
     assert!(run(&node, &mut worker).is_none());
     node.set_response(FakeResponse::Normal);
+    node.clean_up();
     node.tick(SECOND);
     assert!(run(&node, &mut worker).is_none());
     let expected = [(JobState::Claimed, 0), (JobState::Done, 0)];
@@ -127,7 +128,17 @@ fn the_ack_and_the_next_claim_are_in_flight_together() {
     });
     let mut worker = worker.ttl(LONG_TTL);
     assert!(run(&node, &mut worker).is_none());
-    assert_eq!(node.take_held().iter().filter(|it| it.request.is_write()).count(), 2);
+    let mut held = node.take_held();
+    assert_eq!(held.iter().filter(|it| it.request.is_write()).count(), 2);
+
+    // Only the claim completes. The job has not started, so dropping the worker releases it.
+    node.hold(held.split_off(1));
+    node.respond();
+    assert!(run(&node, &mut worker).is_none());
+    node.set_mode(FakeMode::RespondAtOnce);
+    assert_eq!(state(&queue, "b"), (JobState::Claimed, 0));
+    drop(worker);
+    assert_eq!(state(&queue, "b"), (JobState::Ready, 0));
 }
 
 /// JOB-10

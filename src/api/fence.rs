@@ -19,6 +19,7 @@ use crate::backend::Response;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 use crate::mvcc::KeyValue;
+use crate::state_machine::queue::JobKey;
 use crate::state_machine::{CommandResponse, KeyIdentity, Rejection};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, Ordering};

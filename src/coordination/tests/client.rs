@@ -7,7 +7,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::Store;
-use crate::api::tests::fake::stepping::{all_keys, open_session, poll_once, responding_node};
+use crate::api::tests::fake::stepping::{
+    all_keys, open_session, poll_once, reserved, responding_node,
+};
 use crate::api::tests::fake::{FakeNode, MEMBER};
 use crate::backend::{
     Backend, BackendInfo, Limits, LocalData, Lookup, Request, Response, Scheduler, Submission,
@@ -15,7 +17,7 @@ use crate::backend::{
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::managed_lease::LeaseReleases;
-use crate::mvcc::LongRead;
+use crate::mvcc::{KeyRange, LongRead};
 use crate::sync::wake_signal::WakeSignal;
 use crate::time::Instant;
 use crate::watch_hub::WatchSource;
@@ -169,7 +171,7 @@ fn a_turn_is_not_granted_to_an_entry_that_is_gone() {
         let mut second = lock.write(&session);
         assert!(poll_once(&mut second).is_none());
         // The member has not reported the loss yet.
-        member.delete(..).wait().unwrap();
+        member.delete(KeyRange::prefix(reserved("#"))).wait().unwrap();
         assert!(client.notify_and_poll(&mut second).unwrap().unwrap_err().is_lost());
     }
 }

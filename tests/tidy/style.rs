@@ -55,6 +55,8 @@ const MAY_SLEEP: &[(&str, &str)] = &[
         "crates/quorate-sim/src/selftest/workload/holder/election.rs",
         "clients sleep in simulated time",
     ),
+    ("crates/quorate-sim/src/selftest/workload/holder/queue.rs", "workers run in simulated time"),
+    ("crates/quorate-sim/src/selftest/workload/jobs.rs", "jobs take simulated time"),
     ("crates/quorate-sim/src/selftest/workload/watch.rs", "clients sleep in simulated time"),
     ("crates/quorate-sim/src/selftest/workload/watch/client.rs", "clients sleep in simulated time"),
     (

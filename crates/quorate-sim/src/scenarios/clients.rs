@@ -255,6 +255,7 @@ fn a_dead_client_loses_its_locks_and_claims() {
     assert!(job.state != JobState::Claimed && job.failures == 1, "{job:?}");
 }
 
+/// JOB-9
 #[test]
 fn a_job_causes_one_claim_however_many_clients_wait() {
     let scenario = Scenario::for_clients();
@@ -278,6 +279,7 @@ fn a_job_causes_one_claim_however_many_clients_wait() {
     }
 }
 
+/// JOB-9
 #[test]
 fn a_client_that_never_reads_does_not_keep_a_job_from_others() {
     let scenario = Scenario::for_clients();

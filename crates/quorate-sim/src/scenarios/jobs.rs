@@ -35,7 +35,7 @@ impl Scenario {
     }
 }
 
-/// REC-48
+/// JOB-7
 #[test]
 fn the_job_of_a_dropped_claim_returns_to_its_position() {
     for dropped_after in [Duration::ZERO, CLEANUP] {
@@ -55,7 +55,7 @@ fn the_job_of_a_dropped_claim_returns_to_its_position() {
     }
 }
 
-/// REC-48: The loop behaves like a `select!` that races a new claim against a short timer.
+/// JOB-7: The loop behaves like a `select!` that races a new claim against a short timer.
 #[test]
 fn a_loop_that_drops_each_pending_claim_loses_no_job() {
     let (scenario, queue, session) = Scenario::with_jobs();
@@ -69,7 +69,7 @@ fn a_loop_that_drops_each_pending_claim_loses_no_job() {
     scenario.assert_untouched("after the loop");
 }
 
-/// REC-48
+/// JOB-8
 #[test]
 fn a_worker_that_stops_costs_no_attempt() {
     let (scenario, queue, _) = Scenario::with_jobs();
@@ -82,7 +82,7 @@ fn a_worker_that_stops_costs_no_attempt() {
     scenario.assert_untouched("after the stop");
 }
 
-/// REC-41: the urgent job precedes the claim in the log, even if the consumer has not seen it.
+/// JOB-2: the urgent job precedes the claim in the log, even if the consumer has not seen it.
 #[test]
 fn a_claim_returns_an_urgent_job_enqueued_concurrently() {
     for steps in 0..10 {
@@ -98,7 +98,7 @@ fn a_claim_returns_an_urgent_job_enqueued_concurrently() {
     }
 }
 
-/// A member cannot decode such a deletion, so it would halt if the deletion reached the log.
+/// JOB-12: A member cannot decode such a deletion, so it would halt if one reached the log.
 #[test]
 fn the_deletion_of_one_key_of_a_job_is_refused() {
     let (scenario, queue, _) = Scenario::with_jobs();
@@ -110,7 +110,7 @@ fn the_deletion_of_one_key_of_a_job_is_refused() {
     scenario.assert_untouched("after the deletions");
 }
 
-/// `SNP-14`: after a restore, a job waits for the rest of its delay, although there is no lease.
+/// JOB-13: after a restore, a job waits for the rest of its delay, although there is no lease.
 #[test]
 fn a_delay_continues_after_a_restore() {
     const DELAY: Duration = Duration::from_secs(60);

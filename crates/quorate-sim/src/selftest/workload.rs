@@ -18,6 +18,7 @@ pub(crate) use self::endpoints::{Endpoint, Endpoints};
 pub(crate) use self::holder::{HolderWorkload, election_names};
 pub(crate) use self::perform::CheckedCaller;
 pub(crate) use self::shards::ShardWorkload;
+pub(crate) use self::waker::with_timeout;
 pub(crate) use self::watch::WatchWorkload;
 #[cfg(test)]
 pub(crate) use self::watch::watch;

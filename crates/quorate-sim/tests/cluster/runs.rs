@@ -66,8 +66,8 @@ profile_tests! {
     members: Members;
 }
 
-/// LSE-8 to LSE-20, REC-1 to REC-25, REC-36 to REC-42: no fault violates these rules for leases,
-/// locks, elections and queues.
+/// LSE-8 to LSE-20, REC-1 to REC-25, REC-36 to REC-38, JOB-1 to JOB-12: no fault violates these
+/// rules for leases, locks, elections and queues.
 #[test]
 fn leases_and_locks_with_every_profile() {
     for profile in Profile::ALL {

@@ -100,9 +100,10 @@ impl Replay {
             (_, CommandResponse::Job(outcome)) => self.change_jobs(&commands, &[*outcome], at),
             (Command::Txn(txn), CommandResponse::Txn(done)) => {
                 let op = Operation::Txn { txn: txn.clone(), serializable: false };
-                let expected = self.model.apply(&op);
-                matches!(expected, CallResponse::Txn { succeeded, .. } if succeeded == done.succeeded)
-                    && self.change_jobs(&commands, &job_outcomes(done), at)
+                let CallResponse::Txn { succeeded, .. } = self.model.apply(&op) else {
+                    return Err(format!("INV-1: {op} is applied, expected a rejection"));
+                };
+                succeeded == done.succeeded && self.change_jobs(&commands, &job_outcomes(done), at)
             }
             _ => false,
         };

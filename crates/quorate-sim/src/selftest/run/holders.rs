@@ -89,6 +89,7 @@ fn check_sessions(
     if let (Some(one), Some(other)) = (participants.first(), participants.last()) {
         cleanup::check_cleanup(cluster, settings, checks, one, other)?;
         jobs::check_waiting_consumers(cluster, settings, &participants)?;
+        jobs::check_dropped_claims(cluster, settings, other)?;
         participants::check_barrier(cluster, settings, &participants)?;
         participants::check_double_barrier(cluster, settings, &participants)?;
         participants::check_priority(cluster, settings, one, other)?;

@@ -54,14 +54,14 @@ impl WakeTracker {
 }
 
 /// A future with a time limit. It is polled only after it has called its waker.
-pub(super) struct Timeout<F> {
+pub(crate) struct Timeout<F> {
     future: Pin<Box<F>>,
     waker: Arc<WakeTracker>,
     sleep: Sleep,
 }
 
 /// Waits for `future` for up to `limit`. The output is `None` if the limit expires first.
-pub(super) fn with_timeout<F: Future>(clock: &Clock, limit: Duration, future: F) -> Timeout<F> {
+pub(crate) fn with_timeout<F: Future>(clock: &Clock, limit: Duration, future: F) -> Timeout<F> {
     Timeout { future: Box::pin(future), waker: WakeTracker::new(), sleep: clock.sleep(limit) }
 }
 

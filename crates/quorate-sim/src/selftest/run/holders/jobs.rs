@@ -16,7 +16,7 @@ use crate::selftest::run::{RECOVERY_ELECTIONS, RunSettings};
 use crate::selftest::workload::jobs::{
     ClaimSettings, JobHandler, MAX_SPAN, QUEUES, SimQueue, with_settings,
 };
-use crate::selftest::workload::{Endpoint, Endpoints};
+use crate::selftest::workload::{Endpoint, Endpoints, with_timeout};
 use quorate::Store;
 use quorate::queue::JobState;
 
@@ -123,4 +123,28 @@ pub(super) fn check_waiting_consumers(
         finished.expect_returned(settings, number + 1, message)?;
     }
     Ok(())
+}
+
+/// Checks that claims that are dropped at any moment leave their job ready, without an attempt.
+pub(super) fn check_dropped_claims(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    participant: &Participant,
+) -> Result<(), Failure> {
+    let mut rng = SimRng::for_component(cluster.seed(), "dropped claims");
+    let (queue, session) = (participant.store.queue("dropped"), &participant.session);
+    drop(cluster.block_on(queue.enqueue("job"))?);
+    for _ in 0..8 {
+        let limit = rng.duration(Duration::ZERO, Duration::from_millis(3));
+        let claim = with_timeout(&cluster.clock(), limit, queue.claim(session));
+        if let Some(Ok(job)) = cluster.block_on(claim)? {
+            drop(cluster.block_on(job.release())?);
+        }
+    }
+    let bound = settings.election * RECOVERY_ELECTIONS;
+    match cluster.block_on(queue.claim(session).timeout(bound))? {
+        Ok(job) if job.attempt() == 1 => drop(cluster.block_on(job.ack())?),
+        other => cluster.fail(format!("job invariant 6: {other:?} follows dropped claims")),
+    }
+    cluster.failure().map_or(Ok(()), Err)
 }

@@ -63,6 +63,8 @@ impl Holder {
             };
             let (Some(name), Some(member)) = (name, self.draw_endpoint()) else { continue };
             match QUEUES.into_iter().find(|queue| queue.directory() == name) {
+                // A further job would hide that a waiting client was not woken.
+                Some(_) if clock.now() > self.workload.until && self.has_ready_job(&name) => {}
                 Some(queue) if self.rng.chance(700_000) => self.enqueue(&member, queue).await,
                 Some(queue) => self.enqueue_in_txn(&member, queue).await,
                 None => self.release_barrier(&member, &name).await,
@@ -107,6 +109,12 @@ impl Holder {
             });
             self.checks.record(|it| it.jobs.end_enqueue(&value, outcome));
         }
+    }
+
+    fn has_ready_job(&self, queue: &[u8]) -> bool {
+        self.checks.check_jobs(|_, replay| {
+            Ok(replay.jobs.of_queue(queue).any(|(_, job)| job.state == JobState::Ready))
+        })
     }
 
     fn job_value(&mut self) -> Bytes {

@@ -164,18 +164,21 @@ impl ReferenceJobs {
 
     /// Returns why the commands of one write must be rejected, on the state before that write.
     pub fn find_rejection(&self, commands: &[&JobCommand]) -> Option<Rejection> {
-        commands.iter().enumerate().find_map(|(index, command)| {
+        let mut added: Vec<JobName> = Vec::new();
+        commands.iter().find_map(|command| {
             let queue = &command.queue;
             match &command.change {
-                JobChange::Enqueue(NewJob { id, max_len: Some(limit), .. }) => {
-                    let adds = |it: &&&JobCommand| it.queue == queue && is_enqueue(it);
-                    let added = commands[..index].iter().filter(adds).count();
-                    let counts =
-                        |job: &ReferenceJob| !matches!(job.state, JobState::Dead | JobState::Done);
-                    let len = self.of_queue(queue).filter(|(_, job)| counts(job)).count();
-                    let (len, limit) = ((len + added) as u64, *limit);
-                    let is_duplicate = self.jobs.contains_key(&JobName::new(queue, id));
-                    (len >= limit && !is_duplicate).then_some(Rejection::QueueFull { len, limit })
+                JobChange::Enqueue(NewJob { id, max_len, .. }) => {
+                    let name = JobName::new(queue, id);
+                    if !id.is_empty() && (self.jobs.contains_key(&name) || added.contains(&name)) {
+                        return None;
+                    }
+                    let counts = |state| !matches!(state, JobState::Dead | JobState::Done);
+                    let len = self.of_queue(queue).filter(|(_, job)| counts(job.state)).count();
+                    let len = (len + added.iter().filter(|it| it.queue == queue).count()) as u64;
+                    added.push(name);
+                    let limit = max_len.filter(|limit| len >= *limit)?;
+                    Some(Rejection::QueueFull { len, limit })
                 }
                 JobChange::Ack(claim)
                 | JobChange::Fail { claim, .. }

@@ -51,6 +51,7 @@ guides! {
     operations "operations" "back-up-and-restore" "diverged-members" "full-disk" "lost-quorum"
         "lost-values" "sizing";
     running_a_cluster "running-a-cluster" "certificates";
+    schedules "schedules" "wrong-clocks";
     semantics "semantics" "watch";
     upgrades "upgrades" "roll-back";
     watch "watch";

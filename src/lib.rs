@@ -159,6 +159,7 @@
 //!   [`Lock::hold`](lock::Lock::hold)
 //! - Distribute jobs: [`Store::queue`], [`Queue::enqueue`](queue::Queue::enqueue),
 //!   [`Queue::work`](queue::Queue::work); find the dead ones: [`Queue::list`](queue::Queue::list)
+//! - Enqueue a job every hour, or by a cron pattern: [`Store::schedules`]
 //! - Find running processes: [`Store::group`]; divide work among them: [`Store::shards`]
 //! - Wait for an event: [`Store::barrier`]; start and finish together: [`Store::double_barrier`]
 //!
@@ -196,6 +197,7 @@
 //! - `serde`: [`Config`] implements `Deserialize`. Ids such as [`Revision`] implement `Serialize`
 //!   and `Deserialize`. [`Status`] and the [list of members](members::MemberList) implement
 //!   `Serialize`. `Store::typed` stores Rust types as values.
+//! - `cron`: [schedules](guides::schedules) can have a cron pattern and a time zone.
 //! - `metrics`: each node publishes [metrics](Node#metrics) for an operator.
 //! - `test-util`: `LocalCluster::open(3)` starts a throwaway cluster for a test, which can stop,
 //!   crash, restart, wipe and add members.
@@ -492,6 +494,21 @@ pub mod role {
     pub use crate::coordination::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 }
 
+/// Schedules, which enqueue a job at each multiple of an interval or by a cron pattern.
+///
+/// ```no_run
+/// # fn example(store: quorate::Store) -> quorate::Result<()> {
+/// use quorate::schedule::Schedule;
+/// use std::time::Duration;
+///
+/// let job = store.queue("jobs").enqueue("remove old files");
+/// store.schedules().run([Schedule::every("clean-up", Duration::from_secs(600), job)]).wait()
+/// # }
+/// ```
+pub mod schedule {
+    pub use crate::coordination::{MissedRuns, Schedule, ScheduleInfo, ScheduleRunner, Schedules};
+}
+
 /// Shards, which divide work among processes: see the [guide](guides::groups_and_shards).
 ///
 /// ```no_run
@@ -576,6 +593,9 @@ mod pages {
     struct LocksAndElections;
     #[doc = include_str!("../docs/jobs.md")]
     struct Jobs;
+    #[cfg(feature = "cron")]
+    #[doc = include_str!("../docs/schedules.md")]
+    struct Schedules;
     #[doc = include_str!("../docs/watch.md")]
     struct Watch;
 }

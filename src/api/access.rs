@@ -100,6 +100,16 @@ impl Access {
         self.read(range.clone()).write(range)
     }
 
+    /// Allows all calls of the [schedules](crate::Store::schedules).
+    ///
+    /// To run or trigger a schedule, a handle also needs its [queue](Self::queue). A party that
+    /// may write schedules can let a runner enqueue into every queue that the runner may write.
+    pub fn schedules(self) -> Self {
+        self.read_write(KeyRange::prefix(
+            ReservedKind::Schedule.prefix(),
+        ))
+    }
+
     /// Allows all calls of a [lock](crate::Store::lock).
     pub fn lock(self, name: impl IntoBytes) -> Self {
         self.reserved(ReservedKind::Lock, &name.into_bytes())

@@ -5,6 +5,7 @@
 //!   lock, rwlock, semaphore, election     wait queues with different rules
 //!   barrier                               a key, or a wait queue that all participants enter
 //!   queue                                 jobs that each go to one worker
+//!   schedule                              records that enqueue a job for each due time
 //!   group, shards                         registered processes, and the work that they share
 //!   role                                  the loop that acquires again after every loss
 //! ```
@@ -25,6 +26,7 @@ mod name;
 mod queue;
 mod role;
 mod rwlock;
+mod schedule;
 mod semaphore;
 mod shards;
 #[cfg(test)]
@@ -39,6 +41,7 @@ pub use lock::Lock;
 pub use queue::{Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Queue, WorkerOptions};
 pub use role::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 pub use rwlock::RwLock;
+pub use schedule::{MissedRuns, Schedule, ScheduleInfo, ScheduleRunner, Schedules};
 pub use semaphore::Semaphore;
 pub use shards::{OwnerWatcher, Shard, ShardOwner, Shards};
 pub(crate) use wait_queue::is_entry_of_any_wait_queue;
@@ -54,6 +57,12 @@ impl Store {
     #[must_use]
     pub fn queue(&self, name: impl IntoBytes) -> Queue {
         Queue::new(self, name.into_bytes())
+    }
+
+    /// Returns the schedules of this scope, which enqueue jobs at their times: see [`Schedules`].
+    #[must_use]
+    pub fn schedules(&self) -> Schedules {
+        Schedules::new(self)
     }
 
     /// Returns a lock that has one holder at a time: see [`Lock`].

@@ -1,4 +1,4 @@
-//! The clock of a node or a client. No other code reads the system's clock.
+//! The clock of a node or a client. No other code reads the system's monotonic clock.
 
 use std::time::Duration;
 

@@ -26,6 +26,7 @@ pub enum ReservedKind {
     Lock,
     Queue,
     RwLock,
+    Schedule,
     Semaphore,
     Shards,
 }
@@ -39,6 +40,7 @@ impl ReservedKind {
         Self::Lock,
         Self::Queue,
         Self::RwLock,
+        Self::Schedule,
         Self::Semaphore,
         Self::Shards,
     ];
@@ -52,6 +54,7 @@ impl ReservedKind {
             Self::Lock => b"lock",
             Self::Queue => b"queue",
             Self::RwLock => b"rw-lock",
+            Self::Schedule => b"schedule",
             Self::Semaphore => b"semaphore",
             Self::Shards => b"shards",
         }

@@ -59,6 +59,7 @@ mod readiness;
 mod recipes;
 mod refused_changes;
 mod replicas;
+mod schedules;
 mod searching;
 mod shards;
 mod startup;

@@ -150,7 +150,17 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         "only to identify a record, a snapshot, a large message or a shard; use CRCs as checksums",
     ),
     (
-        &["Instant::now", "SystemTime"],
+        &["croner::", "jiff::"],
+        &["src/coordination/schedule/cron.rs"],
+        "only one file may depend on the calendar, which is an optional feature",
+    ),
+    (
+        &["SystemTime"],
+        &["src/coordination/schedule/"],
+        "only schedules use the wall clock, which can jump, and they get it as a parameter",
+    ),
+    (
+        &["Instant::now"],
         // The simulator does not use the real time: it only converts simulated times.
         // The transport times connections and its log with tokio's clock, which tests can pause.
         &[

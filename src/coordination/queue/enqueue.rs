@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Queue, millis, short_millis};
+use super::{JobTemplate, Queue, millis, short_millis};
 use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use crate::api::kv::write_error;
 use crate::api::{EnqueueResponse, IntoBytes, Op, Store, Transaction};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::{JobChange, JobCommand, NewJob};
+use crate::state_machine::reserved::ReservedKey;
 use crate::state_machine::{Command, CommandResponse};
 
 const DEFAULT_ID_WINDOW: Duration = Duration::from_secs(300);
@@ -109,7 +110,7 @@ impl Enqueue {
     /// Lets no worker claim the job before `delay` has passed.
     ///
     /// The cluster measures the delay, and counts no time while it has no majority. To run a job at
-    /// a time of day, use a schedule.
+    /// a time of day, use a [schedule](crate::schedule::Schedules).
     pub fn delay(mut self, delay: Duration) -> Self {
         self.call.method_mut().job.delay = millis(delay);
         self
@@ -128,6 +129,22 @@ impl Enqueue {
     pub fn max_len(mut self, jobs: u64) -> Self {
         self.call.method_mut().job.max_len = Some(jobs);
         self
+    }
+
+    /// Returns the job for a schedule in the scope of `store`.
+    pub(in crate::coordination) fn to_template(&self, store: &Store) -> Result<JobTemplate> {
+        let method = self.call.method();
+        if method.id.is_some() || method.id_window != DEFAULT_ID_WINDOW {
+            return Err(Error::invalid("the job has an id or an id window: remove that option"));
+        }
+        let directory = method.command()?.queue;
+        let queue = ReservedKey::parse(&directory).expect("`command` has checked it").name;
+        if store.queue(&queue).directory()? != directory {
+            return Err(Error::invalid("the queue is not in the scope of the schedules"));
+        }
+        let (_, value) = method.queue_and_value.as_ref().map_err(Error::duplicate)?.clone();
+        let NewJob { priority, delay, max_len, .. } = method.job;
+        Ok(JobTemplate { queue, value, priority, delay, max_len })
     }
 }
 

@@ -13,6 +13,7 @@ mod claim;
 mod enqueue;
 mod job;
 mod listing;
+mod template;
 #[cfg(test)]
 mod tests;
 mod worker;
@@ -26,6 +27,7 @@ pub use self::claim::Claim;
 pub use self::enqueue::Enqueue;
 pub use self::job::{Ack, Job};
 pub use self::listing::{JobCounts, JobInfo, ListJobs};
+pub(super) use self::template::JobTemplate;
 pub use self::worker::WorkerOptions;
 use crate::api::Store;
 use crate::api::call::{Call, CallContext};

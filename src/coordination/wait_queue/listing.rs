@@ -90,6 +90,7 @@ fn classify(kv: &KeyValue) -> Option<(Bytes, ContenderKind)> {
         ReservedKind::Barrier
         | ReservedKind::Group
         | ReservedKind::Queue
+        | ReservedKind::Schedule
         | ReservedKind::Shards => return None,
     };
     Some(([key.scope, &key.name].concat().into(), kind))

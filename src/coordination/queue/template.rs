@@ -1,0 +1,54 @@
+//! What a schedule needs from a queue: a job that can be stored, and enqueued many times.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Enqueue, Queue};
+use crate::api::call::CallContext;
+use crate::api::{Op, Store};
+use crate::codec::impl_encode;
+use crate::error::Result;
+use crate::state_machine::queue::{JobKey, JobPart, JobState};
+
+/// An [`Enqueue`] without an id. It names no scope, so it cannot reach a queue outside of one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::coordination) struct JobTemplate {
+    /// The name of the queue.
+    pub(in crate::coordination) queue: Bytes,
+    pub(in crate::coordination) value: Bytes,
+    pub(super) priority: u16,
+    /// In milliseconds.
+    pub(super) delay: u64,
+    pub(super) max_len: Option<u64>,
+}
+
+impl_encode!(struct JobTemplate { queue, value, priority, delay, max_len });
+
+impl JobTemplate {
+    /// Returns the request for one job. Its id is free as soon as the job is done.
+    pub(in crate::coordination) fn to_request(&self, store: &Store, id: String) -> Enqueue {
+        let request = store.queue(&self.queue).enqueue(&self.value).priority(self.priority);
+        // An id window would keep the clock of the cluster running, which costs log entries.
+        let request =
+            request.delay(Duration::from_millis(self.delay)).id(id).id_window(Duration::ZERO);
+        self.max_len.into_iter().fold(request, Enqueue::max_len)
+    }
+}
+
+impl Queue {
+    /// Returns whether a job is delayed, ready or claimed, with one linearizable read.
+    pub(in crate::coordination) async fn is_unfinished(
+        &self,
+        context: &CallContext,
+        id: &str,
+    ) -> Result<bool> {
+        let queue = self.store.scope().strip_key(&self.directory()?);
+        let job = JobKey { queue: &queue, id: id.as_bytes() };
+        let states = [JobState::Delayed, JobState::Ready, JobState::Claimed];
+        let ops = states.map(|state| Op::get(job.of(JobPart::State(state))));
+        // The transactions of a fenced handle are writes.
+        let read = context.run(self.store.unfenced().txn().then(ops)).await?;
+        Ok((0..states.len()).any(|at| read.get(at).is_ok_and(|found| found.kv.is_some())))
+    }
+}

@@ -1,0 +1,177 @@
+//! What a program declares.
+
+use std::time::Duration;
+
+use super::record::ScheduleDefinition;
+use super::record_key;
+use super::timetable::{Timetable, Timing};
+use crate::api::Store;
+use crate::codec::impl_encode;
+use crate::coordination::queue::Enqueue;
+use crate::error::{Error, Result};
+
+/// Every runner keeps all records in memory, and each run writes the record and the job.
+const MAX_VALUE_BYTES: usize = 64 << 10;
+
+const MAX_MISSED_RUNS: u16 = 1000;
+
+/// The definition of a schedule: its name, its due times, and the job that it enqueues.
+///
+/// Pass it to [`Schedules::run`](super::Schedules::run) or
+/// [`Schedules::declare`](super::Schedules::declare).
+///
+/// The job is an [`Enqueue`] that is not awaited. It can have a priority, a delay and a maximum
+/// length. The schedule chooses the ids, from which a worker reads the
+/// [due time](crate::queue::Job::due_time).
+///
+/// # Errors
+///
+/// The declaration fails with [`is_invalid`](Error::is_invalid) in these cases:
+///
+/// - The interval is zero, or no whole number of milliseconds.
+/// - The pattern is invalid or never matches, or the zone is unknown.
+/// - The job has an id or an id window, its value has more than 64 KiB, or its queue belongs to
+///   another scope than the schedules.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// use quorate::schedule::{MissedRuns, Schedule};
+/// use std::time::Duration;
+///
+/// let job = store.queue("billing").enqueue("close the hour").priority(3);
+/// let hourly = Schedule::every("hourly", Duration::from_secs(3600), job);
+/// store.schedules().declare(hourly.missed_runs(MissedRuns::UpTo(48))).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "a schedule does nothing unless it is declared"]
+pub struct Schedule {
+    name: String,
+    timing: Result<Timing>,
+    job: Enqueue,
+    missed_runs: MissedRuns,
+    allows_overlap: bool,
+}
+
+/// Which due times still run if they have passed without a job, for example during an outage.
+///
+/// The others are [counted](super::ScheduleInfo::skipped) as skipped. [`Schedule`] has an example.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MissedRuns {
+    /// Only the latest due time runs, however late it is.
+    #[default]
+    Latest,
+    /// The latest due times run, oldest first, up to this number: from 1 to 1,000.
+    ///
+    /// A run that would [overlap](Schedule::allow_overlap) is not skipped. It waits for the
+    /// previous job, as long as it is among the latest ones.
+    UpTo(u16),
+    /// The latest due time runs only if it is at most a minute ago.
+    Skip,
+}
+
+impl_encode!(enum MissedRuns { 1: Latest, 2: UpTo(runs), 3: Skip });
+
+impl Schedule {
+    /// Creates a schedule that is due at each multiple of `interval` since the Unix epoch.
+    ///
+    /// So an hourly schedule is due at each full hour of UTC, whenever it was declared.
+    pub fn every(name: impl Into<String>, interval: Duration, job: Enqueue) -> Self {
+        let millis = u64::try_from(interval.as_millis()).ok();
+        let millis = millis.filter(|millis| Duration::from_millis(*millis) == interval);
+        let timing = millis.map(Timing::Every).ok_or_else(|| {
+            Error::invalid(format!("the interval {interval:?} is no whole number of milliseconds"))
+        });
+        Self::new(name.into(), timing, job)
+    }
+
+    /// Creates a schedule that is due whenever a cron pattern matches. Needs the feature `cron`.
+    ///
+    /// The pattern has five fields: minute, hour, day of the month, month and weekday. An optional
+    /// sixth field in front has the seconds. The [guide](crate::guides::schedules#cron-patterns)
+    /// describes the syntax, and the changes of summer time.
+    ///
+    /// ```no_run
+    /// # fn example(jobs: quorate::queue::Queue) {
+    /// use quorate::schedule::Schedule;
+    ///
+    /// let nightly = Schedule::cron("backup", "0 3 * * *", jobs.enqueue("")).zone("Europe/Berlin");
+    /// # }
+    /// ```
+    #[cfg(feature = "cron")]
+    pub fn cron(name: impl Into<String>, pattern: impl Into<String>, job: Enqueue) -> Self {
+        Self::new(
+            name.into(),
+            Ok(Timing::Cron { pattern: pattern.into(), zone: "UTC".into() }),
+            job,
+        )
+    }
+
+    fn new(name: String, timing: Result<Timing>, job: Enqueue) -> Self {
+        Self { name, timing, job, missed_runs: MissedRuns::default(), allows_overlap: false }
+    }
+
+    /// Sets the time zone of a [pattern](Self::cron), such as "Europe/Berlin". The default is UTC.
+    ///
+    /// An interval has no zone, so its declaration then fails.
+    #[cfg(feature = "cron")]
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.timing = self.timing.and_then(|timing| match timing {
+            Timing::Cron { pattern, .. } => Ok(Timing::Cron { pattern, zone: zone.into() }),
+            Timing::Every(_) => Err(Error::invalid("an interval has no zone: use a cron pattern")),
+        });
+        self
+    }
+
+    /// Sets which missed due times still run. The default is the latest one.
+    pub fn missed_runs(self, missed_runs: MissedRuns) -> Self {
+        Self { missed_runs, ..self }
+    }
+
+    /// Enqueues a job even while the previous one is delayed, ready or claimed.
+    ///
+    /// By default such a run is skipped. A previous job that is done, dead or cancelled never holds
+    /// back a run.
+    pub fn allow_overlap(self) -> Self {
+        Self { allows_overlap: true, ..self }
+    }
+
+    /// Returns the name and the definition, if the schedule is valid for the scope of `store`.
+    pub(super) fn check(self, store: &Store) -> Result<(String, ScheduleDefinition)> {
+        let Self { name, timing, job, missed_runs, allows_overlap } = self;
+        record_key(&name)?;
+        let checked = timing.and_then(|timing| {
+            let job = job.to_template(store)?;
+            let definition = ScheduleDefinition { timing, job, missed_runs, allows_overlap };
+            check_limits(&definition).map(|()| definition)
+        });
+        match checked {
+            Ok(definition) => Ok((name, definition)),
+            Err(error) => Err(Error::new(
+                error.kind(),
+                format!("cannot declare the schedule {name:?}: {error}"),
+            )),
+        }
+    }
+}
+
+fn check_limits(definition: &ScheduleDefinition) -> Result<()> {
+    let ScheduleDefinition { timing, job, missed_runs, .. } = definition;
+    if Timetable::new(timing)?.next_after(0).is_none() {
+        return Err(Error::invalid(format!("{timing} is never due")));
+    }
+    if job.value.len() > MAX_VALUE_BYTES {
+        return Err(Error::invalid(format!(
+            "the value is too large: {} bytes (limit {MAX_VALUE_BYTES})",
+            job.value.len()
+        )));
+    }
+    match missed_runs {
+        MissedRuns::UpTo(runs) if !(1..=MAX_MISSED_RUNS).contains(runs) => Err(Error::invalid(
+            format!("the number of missed runs is {runs} (limit 1 to {MAX_MISSED_RUNS})"),
+        )),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,82 @@
+//! The state of a schedule, for operators.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+
+use super::name_of;
+use super::record::ScheduleRecord;
+use super::timetable::Timetable;
+use super::wall_clock::to_system_time;
+use crate::api::KeyValue;
+
+/// The state of a schedule, returned by [`Schedules::list`](super::Schedules::list) and
+/// [`Schedules::get`](super::Schedules::get).
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// for schedule in store.schedules().list().await? {
+///     println!("{} ({}) has skipped {} runs", schedule.name, schedule.timing, schedule.skipped);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScheduleInfo {
+    /// The name with which the schedule was declared.
+    pub name: String,
+    /// The interval, or the pattern and its zone, as text for a person.
+    pub timing: String,
+    /// The name of the queue that receives the jobs.
+    pub queue: Bytes,
+    /// Whether the schedule is [paused](super::Schedules::pause).
+    pub is_paused: bool,
+    /// The time up to which all due times are handled. This is usually the last due time.
+    pub cursor: Option<SystemTime>,
+    /// The first due time after the cursor. It stays in the past while no runner handles it.
+    pub next_due: Option<SystemTime>,
+    /// Whether the cursor is more than a minute ahead of the clock of this handle.
+    ///
+    /// One of the clocks is or was wrong. The schedule enqueues nothing until the time reaches the
+    /// cursor, or until it is [reset](super::Schedules::reset).
+    pub is_ahead: bool,
+    /// The id of the newest job.
+    pub last_job: Option<String>,
+    /// The number of runs, including the triggered ones.
+    pub runs: u64,
+    /// The number of due times without a job: missed, overlapping, or during a pause.
+    ///
+    /// One outage or pause adds at most about 10,000 for a cron pattern.
+    pub skipped: u64,
+    /// Why this build cannot run the schedule, for example because it lacks the feature `cron`.
+    ///
+    /// `next_due` is then `None`. If the record is unreadable, only `name` is set besides.
+    pub error: Option<String>,
+}
+
+impl ScheduleInfo {
+    pub(super) fn new(kv: &KeyValue, now: u64) -> Self {
+        let name = name_of(kv.key());
+        let record = match ScheduleRecord::decode(kv) {
+            Ok(record) => record,
+            Err(error) => return Self { name, error: Some(error.to_string()), ..Self::default() },
+        };
+        let next_due =
+            Timetable::new(&record.definition.timing).map(|it| it.next_after(record.cursor));
+        Self {
+            name,
+            timing: record.definition.timing.to_string(),
+            is_paused: record.is_paused,
+            cursor: Some(to_system_time(record.cursor)),
+            is_ahead: record.is_ahead(now),
+            runs: record.runs,
+            skipped: record.skipped,
+            last_job: record.last_job,
+            // A slice would keep the value of the job in memory.
+            queue: Bytes::copy_from_slice(&record.definition.job.queue),
+            error: next_due.as_ref().err().map(ToString::to_string),
+            next_due: next_due.ok().flatten().map(to_system_time),
+        }
+    }
+}

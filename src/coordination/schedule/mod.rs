@@ -1,0 +1,289 @@
+//! Schedules: stored records that enqueue a job for each due time.
+//!
+//! ```text
+//!   definition.rs    what a program declares
+//!   timetable.rs     the due times of an interval, or of a pattern (cron.rs)
+//!   record.rs        the stored record, and the transaction that changes it
+//!   runner.rs        the loop that waits for the due times
+//! ```
+//!
+//! A schedule is one reserved key. The state machine knows nothing of schedules or of the wall
+//! clock. Runners hold no role: they compete with a condition on the revision of the record.
+//!
+//! # Invariants
+//!
+//! - Every write of a record has the condition that the record is unchanged since it was read.
+//! - The transaction that enqueues the job of a due time moves the cursor to that time.
+//! - Only a reset moves the cursor back.
+
+#[cfg(feature = "cron")]
+mod cron;
+mod definition;
+mod info;
+mod record;
+mod runner;
+#[cfg(test)]
+mod tests;
+mod timetable;
+mod wall_clock;
+
+use std::fmt;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+
+pub use self::definition::{MissedRuns, Schedule};
+pub use self::info::ScheduleInfo;
+use self::record::{ScheduleDefinition, ScheduleRecord};
+pub use self::runner::ScheduleRunner;
+use self::wall_clock::WallClock;
+use crate::api::call::{Call, CallContext};
+use crate::api::{KeyRange, KeyValue, ReservedKey, ReservedKind, Store};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::Revision;
+
+/// The name is part of the ids of the jobs, which have at most 256 bytes.
+const MAX_NAME_BYTES: usize = 200;
+
+/// The schedules of a scope. Each one enqueues a job for each of its due times.
+///
+/// Created by [`Store::schedules`]. The handle is cheap to clone. Schedules are stored, and enqueue
+/// jobs while at least one process [runs](Self::run) them. The [guide](crate::guides::schedules)
+/// explains what happens after outages and with wrong clocks.
+///
+/// ```no_run
+/// # async fn example(
+/// #     store: quorate::Store, shutdown: tokio::sync::oneshot::Receiver<()>,
+/// # ) -> quorate::Result<()> {
+/// use quorate::schedule::Schedule;
+/// use std::time::Duration;
+///
+/// let jobs = store.queue("reports");
+/// let sales = Schedule::every("sales", Duration::from_secs(3600), jobs.enqueue("sales"));
+/// store.schedules().run([sales]).until(shutdown).await
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// All calls fail with [`is_invalid`](Error::is_invalid) unless the name has 1 to 200 bytes, and
+/// with the errors of [`Txn`](crate::txn::Txn). Calls that change an existing schedule fail with
+/// [`is_key_not_found`](Error::is_key_not_found) if there is none, and with
+/// [`is_undecodable`](Error::is_undecodable) if this build cannot read its record.
+#[derive(Clone)]
+pub struct Schedules {
+    store: Store,
+    clock: WallClock,
+}
+
+impl Schedules {
+    pub(super) fn new(store: &Store) -> Self {
+        Self { store: store.clone(), clock: WallClock::system() }
+    }
+
+    /// Replaces the system's wall clock, for example in a test or a simulation.
+    ///
+    /// A runner reads the clock at least once a second.
+    #[must_use]
+    pub fn with_clock(self, now: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
+        Self { clock: WallClock::new(now), ..self }
+    }
+
+    /// Declares the given schedules, and then runs *all* schedules: see [`ScheduleRunner`].
+    pub fn run(&self, schedules: impl IntoIterator<Item = Schedule>) -> ScheduleRunner {
+        ScheduleRunner::new(self, schedules.into_iter().map(|it| it.check(&self.store)).collect())
+    }
+
+    /// Creates or changes a schedule. Returns `false` if it was already stored like this.
+    ///
+    /// The first due time of a new schedule is the next one after now. A changed schedule stays
+    /// paused if it was, and keeps its counts. It also keeps its overdue runs, unless its interval,
+    /// pattern or zone has changed. A record that this build cannot read is replaced.
+    ///
+    /// At the start of a service, pass the schedules to [`run`](Self::run), which outlasts outages.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Schedule`] and of [`Schedules`].
+    pub fn declare(&self, schedule: Schedule) -> Call<bool> {
+        let (checked, clock) = (schedule.check(&self.store), self.clock.clone());
+        Call::new(&self.store, async move |context| {
+            let (name, definition) = checked?;
+            declare(&context, &clock, &name, &definition).await
+        })
+    }
+
+    /// Stops enqueuing jobs for the due times of a schedule. Its existing jobs remain.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Schedules`].
+    pub fn pause(&self, name: impl Into<String>) -> Call<()> {
+        self.change(name.into(), |record, _| record.is_paused = true)
+    }
+
+    /// Continues a paused schedule with the next due time after now, and skips the earlier ones.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Schedules`].
+    pub fn resume(&self, name: impl Into<String>) -> Call<()> {
+        self.change(name.into(), |record, now| {
+            if std::mem::take(&mut record.is_paused) {
+                record.skip_until(now);
+            }
+        })
+    }
+
+    /// Moves a cursor that is [in the future](ScheduleInfo::is_ahead) back to now.
+    ///
+    /// Correct the wrong clock first. The due times for which it has enqueued jobs too early run
+    /// again. The call has no effect on a cursor in the past.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Schedules`].
+    pub fn reset(&self, name: impl Into<String>) -> Call<()> {
+        self.change(name.into(), |record, now| record.cursor = record.cursor.min(now))
+    }
+
+    /// Enqueues an additional job now, also while the schedule is paused. Returns its id.
+    ///
+    /// The due times do not change. The call returns `None` and enqueues nothing if the previous
+    /// job is unfinished, unless the schedule [allows overlap](Schedule::allow_overlap).
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Schedules`] and of [`Enqueue`](crate::queue::Enqueue).
+    pub fn trigger(&self, name: impl Into<String>) -> Call<Option<String>> {
+        let (name, clock) = (name.into(), self.clock.clone());
+        Call::new(&self.store, async move |context| {
+            loop {
+                let (mut record, revision) = read_existing(&context, &name).await?;
+                if record.would_overlap(&context).await? {
+                    return Ok(None);
+                }
+                let id = record::triggered_job_id(&name, clock.now(), revision);
+                let job = record.add_run(&context.store, id);
+                if record.write(&context, &name, revision, Some(job)).await?.is_some() {
+                    return Ok(record.last_job);
+                }
+            }
+        })
+    }
+
+    /// Deletes a schedule, but not its jobs. Returns whether there was one.
+    ///
+    /// A runner that was given the schedule creates it again only when that runner starts again.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Delete`](crate::kv::Delete).
+    pub fn delete(&self, name: impl Into<String>) -> Call<bool> {
+        let key = record_key(&name.into());
+        Call::new(&self.store, async move |context| {
+            Ok(context.run(context.store.delete(KeyRange::key(key?))).await?.deleted > 0)
+        })
+    }
+
+    /// Returns the state of a schedule, or `None` if there is none. The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Get`](crate::kv::Get).
+    pub fn get(&self, name: impl Into<String>) -> Call<Option<ScheduleInfo>> {
+        let (key, clock) = (record_key(&name.into()), self.clock.clone());
+        Call::new(&self.store, async move |context| {
+            let found = context.run(context.store.get(key?)).await?.kv;
+            Ok(found.map(|kv| ScheduleInfo::new(&kv, clock.now())))
+        })
+    }
+
+    /// Returns the states of all schedules at one revision. The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`ChunkedRead`](crate::kv::ChunkedRead).
+    pub fn list(&self) -> Call<Vec<ScheduleInfo>> {
+        let clock = self.clock.clone();
+        Call::new(&self.store, async move |context| {
+            let mut chunks = context.run(context.store.chunks(all_records())).await?;
+            let (mut all, now) = (Vec::new(), clock.now());
+            while let Some(chunk) = chunks.next().await {
+                all.extend(chunk?.iter().map(|kv| ScheduleInfo::new(kv, now)));
+            }
+            Ok(all)
+        })
+    }
+
+    /// Returns a call that applies `change` to a record. `change` also receives the time.
+    fn change(&self, name: String, change: fn(&mut ScheduleRecord, u64)) -> Call<()> {
+        let clock = self.clock.clone();
+        Call::new(&self.store, async move |context| {
+            loop {
+                let (before, revision) = read_existing(&context, &name).await?;
+                let mut record = before.clone();
+                change(&mut record, clock.now());
+                if record == before
+                    || record.write(&context, &name, revision, None).await?.is_some()
+                {
+                    return Ok(());
+                }
+            }
+        })
+    }
+}
+
+impl fmt::Debug for Schedules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Schedules").field("store", &self.store).finish_non_exhaustive()
+    }
+}
+
+/// Stores a definition. Returns whether that has changed anything.
+async fn declare(
+    context: &CallContext,
+    clock: &WallClock,
+    name: &str,
+    definition: &ScheduleDefinition,
+) -> Result<bool> {
+    loop {
+        let found = context.run(context.store.get(record_key(name)?)).await?.kv;
+        let revision = found.as_ref().map(KeyValue::mod_revision).unwrap_or_default();
+        let record = match found.and_then(|kv| ScheduleRecord::decode(&kv).ok()) {
+            Some(record) if record.definition == *definition => return Ok(false),
+            Some(record) => record.redefined(definition.clone(), clock.now()),
+            None => ScheduleRecord::new(definition.clone(), clock.now()),
+        };
+        if record.write(context, name, revision, None).await?.is_some() {
+            return Ok(true);
+        }
+    }
+}
+
+async fn read_existing(context: &CallContext, name: &str) -> Result<(ScheduleRecord, Revision)> {
+    let Some(kv) = context.run(context.store.get(record_key(name)?)).await?.kv else {
+        return Err(Error::new(ErrorKind::KeyNotFound, format!("there is no schedule {name:?}")));
+    };
+    Ok((ScheduleRecord::decode(&kv)?, kv.mod_revision()))
+}
+
+fn record_key(name: &str) -> Result<Bytes> {
+    if name.len() > MAX_NAME_BYTES {
+        return Err(Error::invalid(format!(
+            "the name of a schedule is too long: {} bytes (limit {MAX_NAME_BYTES})",
+            name.len()
+        )));
+    }
+    ReservedKind::Schedule.directory(name.as_bytes())
+}
+
+/// Returns the name of the schedule to which a key belongs.
+fn name_of(key: &[u8]) -> String {
+    let name = ReservedKey::parse(key).map(|key| key.name);
+    String::from_utf8_lossy(name.as_deref().unwrap_or(key)).into_owned()
+}
+
+fn all_records() -> KeyRange {
+    KeyRange::prefix(ReservedKind::Schedule.prefix())
+}

@@ -1,0 +1,169 @@
+//! The stored record of a schedule, and the ids of its jobs.
+
+use std::time::SystemTime;
+
+use bytes::BytesMut;
+
+use super::timetable::{Timetable, Timing};
+use super::wall_clock::{MAX_TIME, to_system_time};
+use super::{MissedRuns, name_of, record_key};
+use crate::api::call::CallContext;
+use crate::api::{Compare, KeyRange, KeyValue, Op, Store};
+use crate::codec::{ByteReader, Encode, decode_all, impl_encode};
+use crate::coordination::queue::{Enqueue, Job, JobTemplate};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::Revision;
+
+/// The first byte of a record. A build skips the records of a version that it does not know.
+const VERSION: u64 = 1;
+
+/// How far, in milliseconds, a cursor can be in the future without a report. Clocks always differ.
+const CLOCK_TOLERANCE: u64 = 60_000;
+
+/// How late, in milliseconds, a run can be with [`MissedRuns::Skip`].
+const MAX_LATENESS: u64 = 60_000;
+
+const JOB_ID_PREFIX: &str = "schedule/";
+
+/// What a program has declared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ScheduleDefinition {
+    pub(super) timing: Timing,
+    pub(super) job: JobTemplate,
+    pub(super) missed_runs: MissedRuns,
+    pub(super) allows_overlap: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ScheduleRecord {
+    pub(super) definition: ScheduleDefinition,
+    pub(super) is_paused: bool,
+    /// Every due time up to this time has run, was skipped, or is older than the schedule.
+    pub(super) cursor: u64,
+    pub(super) last_job: Option<String>,
+    pub(super) runs: u64,
+    pub(super) skipped: u64,
+}
+
+impl_encode!(struct ScheduleDefinition { timing, job, missed_runs, allows_overlap });
+impl_encode!(struct ScheduleRecord { definition, is_paused, cursor, last_job, runs, skipped });
+
+impl ScheduleRecord {
+    pub(super) fn new(definition: ScheduleDefinition, now: u64) -> Self {
+        Self { definition, is_paused: false, cursor: now, last_job: None, runs: 0, skipped: 0 }
+    }
+
+    pub(super) fn decode(kv: &KeyValue) -> Result<Self> {
+        let name = name_of(kv.key());
+        let has_own_key = record_key(&name).is_ok_and(|key| key == kv.key());
+        match decode_all(ByteReader::new(kv.value_bytes()), "schedule") {
+            Ok((VERSION, record)) if has_own_key => Ok(record),
+            _ => Err(Error::new(
+                ErrorKind::Undecodable,
+                format!(
+                    "cannot read the record of the schedule {name:?}: use a newer release, or \
+                     declare the schedule again"
+                ),
+            )),
+        }
+    }
+
+    pub(super) fn redefined(mut self, definition: ScheduleDefinition, now: u64) -> Self {
+        // The new due times must not run for the past.
+        if definition.timing != self.definition.timing {
+            self.skip_until(now);
+        }
+        Self { definition, ..self }
+    }
+
+    /// Skips the due times up to `time`. A build that cannot compute them does not count them.
+    pub(super) fn skip_until(&mut self, time: u64) {
+        let timetable = Timetable::new(&self.definition.timing);
+        let skipped = timetable.map_or(0, |timetable| timetable.count(self.cursor, time));
+        self.skipped = self.skipped.saturating_add(skipped);
+        self.cursor = self.cursor.max(time);
+    }
+
+    /// Handles the oldest due time that the policy keeps, and skips those before it.
+    ///
+    /// Returns the due time if it must run. The record is unchanged if the run has to wait.
+    pub(super) fn advance(&mut self, times: &Timetable, now: u64, overlaps: bool) -> Option<u64> {
+        let policy = self.definition.missed_runs;
+        let kept = match policy {
+            MissedRuns::UpTo(_) if overlaps => return None,
+            MissedRuns::UpTo(runs) => usize::from(runs).max(1),
+            MissedRuns::Latest | MissedRuns::Skip => 1,
+        };
+        let due = times.oldest_of_latest(self.cursor, now, kept)?;
+        let is_skipped = overlaps || (policy == MissedRuns::Skip && now - due > MAX_LATENESS);
+        let skipped = times.count(self.cursor, due - 1) + u64::from(is_skipped);
+        (self.cursor, self.skipped) = (due, self.skipped.saturating_add(skipped));
+        (!is_skipped).then_some(due)
+    }
+
+    /// Counts a run, and returns the request that must commit together with the record.
+    pub(super) fn add_run(&mut self, store: &Store, id: String) -> Enqueue {
+        (self.runs, self.last_job) = (self.runs.saturating_add(1), Some(id.clone()));
+        self.definition.job.to_request(store, id)
+    }
+
+    /// Writes the record and its new job, unless the stored record has changed since `read_at`.
+    ///
+    /// Returns the revision of the write.
+    pub(super) async fn write(
+        &self,
+        context: &CallContext,
+        name: &str,
+        read_at: Revision,
+        job: Option<Enqueue>,
+    ) -> Result<Option<Revision>> {
+        let (key, mut value) = (record_key(name)?, BytesMut::new());
+        VERSION.encode_to(&mut value);
+        self.encode_to(&mut value);
+        let is_unchanged = Compare::mod_revision(KeyRange::key(&key)).equals(read_at);
+        let txn = context.store.txn().when(is_unchanged).then((Op::put(key, value.freeze()), job));
+        let response = context.run(txn).await?;
+        Ok(response.succeeded().then_some(response.header.revision))
+    }
+
+    /// Returns whether the previous job holds back a new one.
+    pub(super) async fn would_overlap(&self, context: &CallContext) -> Result<bool> {
+        match &self.last_job {
+            Some(id) if !self.definition.allows_overlap => {
+                context.store.queue(&self.definition.job.queue).is_unfinished(context, id).await
+            }
+            _ => Ok(false),
+        }
+    }
+
+    pub(super) fn is_ahead(&self, now: u64) -> bool {
+        self.cursor.saturating_sub(now) > CLOCK_TOLERANCE
+    }
+}
+
+pub(super) fn job_id(name: &str, due: u64) -> String {
+    format!("{JOB_ID_PREFIX}{name}@{due}")
+}
+
+/// The revision of the record makes the id unique, whatever the clock shows.
+pub(super) fn triggered_job_id(name: &str, now: u64, read_at: Revision) -> String {
+    format!("{}+{}", job_id(name, now), read_at.get())
+}
+
+impl<T: ?Sized> Job<T> {
+    /// Returns the time for which a [schedule](crate::schedule::Schedules) has enqueued this job.
+    ///
+    /// For a [triggered](crate::schedule::Schedules::trigger) job, this is the time of the call.
+    /// The time is part of the id: `schedule/<name>@<milliseconds since the Unix epoch>`. Returns
+    /// `None` for a job with another id.
+    ///
+    /// ```no_run
+    /// # fn example(job: quorate::queue::Job) {
+    /// println!("the report covers the hour before {:?}", job.due_time());
+    /// # }
+    /// ```
+    pub fn due_time(&self) -> Option<SystemTime> {
+        let (_, time) = self.id().strip_prefix(JOB_ID_PREFIX)?.rsplit_once('@')?;
+        time.split('+').next()?.parse().ok().filter(|time| *time <= MAX_TIME).map(to_system_time)
+    }
+}

@@ -1,0 +1,333 @@
+//! The loop that waits for the due times of all schedules.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::{Future, Pending, pending};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join};
+
+use super::record::{ScheduleDefinition, ScheduleRecord, job_id};
+use super::timetable::Timetable;
+use super::wall_clock::WallClock;
+use super::{Schedules, all_records, declare, name_of};
+use crate::api::call::{CallContext, polled_after_completion, wait_for_timer};
+use crate::api::{KeyValue, Store, WatchBatch, run_fenced};
+use crate::codec::checksum;
+use crate::coordination::role::{LogLimit, RoleBackoff, run_unless};
+use crate::error::{Error, Result};
+use crate::ids::Revision;
+use crate::time::Instant;
+
+/// The longest wait, and so the time within which a step of the wall clock is noticed.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// The longest time for which a runner leaves a due time to the runner that has written last.
+const MAX_HOLD_BACK: Duration = Duration::from_secs(1);
+
+/// The number of schedules whose requests are pending at once, so that they share commits.
+const MAX_CONCURRENT_RUNS: usize = 32;
+
+/// A future that enqueues the jobs of all schedules of a scope, created by [`Schedules::run`].
+///
+/// Any number of processes can run the schedules, and each due time has at most one job. A runner
+/// holds no session and no lock. It writes only when a schedule is due, and it can be dropped at
+/// any time.
+///
+/// The runner first [declares](Schedules::declare) the schedules that it was given, each one once.
+/// It repeats every request that fails with a [transient](Error::is_transient) error, even if the
+/// cluster has no majority for hours. A schedule that cannot run, for example because its queue is
+/// full, is logged at the level `warn` and tried again. It holds up no other schedule.
+///
+/// # Errors
+///
+/// - the errors of [`Schedule`](super::Schedule), at once, if a given schedule is invalid
+/// - [`is_permission_denied`](Error::is_permission_denied) without the
+///   [access](crate::Access::schedules) to the schedules
+/// - [`is_closed`](Error::is_closed) or [`is_halted`](Error::is_halted) when the node ends
+/// - [`is_overloaded`](Error::is_overloaded) if the node has too many timers for a pause
+/// - [`is_lost`](Error::is_lost) if the store belongs to a guard that is lost
+///
+/// ```no_run
+/// # fn example(store: quorate::Store) {
+/// // Runs the schedules that other processes declare.
+/// std::thread::spawn(move || store.schedules().run([]).wait());
+/// # }
+/// ```
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct ScheduleRunner<S = Pending<()>> {
+    store: Store,
+    /// `None` after the runner has completed.
+    steps: Option<Pin<Box<dyn Future<Output = Result<()>> + Send>>>,
+    stop: Pin<Box<S>>,
+}
+
+impl ScheduleRunner {
+    pub(super) fn new(
+        schedules: &Schedules,
+        given: Result<Vec<(String, ScheduleDefinition)>>,
+    ) -> Self {
+        let Schedules { store, clock } = schedules.clone();
+        let context = CallContext::new(store.clone());
+        let steps = async move {
+            // A full store refuses declarations, which must not hold up the stored schedules.
+            let both = try_join(declare_all(&context, &clock, given?), run_all(&context, &clock));
+            run_fenced(&context.store, both).await.map(drop)
+        };
+        Self { store, steps: Some(Box::pin(steps)), stop: Box::pin(pending()) }
+    }
+
+    /// Returns `Ok` as soon as `stop` completes. Its output is ignored.
+    pub fn until<S: Future>(self, stop: S) -> ScheduleRunner<S> {
+        ScheduleRunner { store: self.store, steps: self.steps, stop: Box::pin(stop) }
+    }
+}
+
+impl<S: Future> ScheduleRunner<S> {
+    /// Runs the schedules on this thread, and blocks until the runner ends.
+    ///
+    /// Do not use this on a thread of an async runtime: await the runner there.
+    ///
+    /// # Errors
+    ///
+    /// The errors that are listed in the documentation of this type.
+    pub fn wait(mut self) -> Result<()> {
+        let store = self.store.clone();
+        store
+            .block_on(None, |context| Pin::new(&mut self).poll(context))
+            .unwrap_or_else(|| Err(store.shutdown_error()))
+    }
+}
+
+impl<S: Future> Future for ScheduleRunner<S> {
+    type Output = Result<()>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        let this = self.get_mut();
+        let Some(steps) = &mut this.steps else {
+            return Poll::Ready(Err(polled_after_completion()));
+        };
+        let result = match this.stop.as_mut().poll(context) {
+            Poll::Ready(_) => Poll::Ready(Ok(())),
+            Poll::Pending => steps.as_mut().poll(context),
+        };
+        if result.is_ready() {
+            this.steps = None;
+        }
+        result
+    }
+}
+
+impl<S> fmt::Debug for ScheduleRunner<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ScheduleRunner").field("store", &self.store).finish_non_exhaustive()
+    }
+}
+
+async fn declare_all(
+    context: &CallContext,
+    clock: &WallClock,
+    given: Vec<(String, ScheduleDefinition)>,
+) -> Result<()> {
+    let mut retries = RunnerRetries::default();
+    for (name, definition) in given {
+        while let Err(error) = declare(context, clock, &name, &definition).await {
+            retries.pause(&context.store, error, Duration::ZERO).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs the stored schedules. Completes only with an error.
+async fn run_all(context: &CallContext, clock: &WallClock) -> Result<()> {
+    let (store, mut retries) = (&context.store, RunnerRetries::default());
+    let seed = checksum(0, store.unique_name().as_bytes());
+    let runner = RunnerContext { context, clock, rank: seed % 256 };
+    loop {
+        let since = store.now();
+        if let Err(error) = runner.watch_and_run().await {
+            retries.pause(store, error, store.now().since(since)).await?;
+        }
+    }
+}
+
+/// What the runs of all schedules share.
+struct RunnerContext<'a> {
+    context: &'a CallContext,
+    clock: &'a WallClock,
+    /// From 0 to 255. Runners with a lower rank hold back for a shorter time.
+    rank: u32,
+}
+
+impl RunnerContext<'_> {
+    /// Reads the records, and runs them until their watcher ends.
+    async fn watch_and_run(&self) -> Result<()> {
+        let store = &self.context.store;
+        let mut listing = store.watch(all_records()).list().await?;
+        let mut schedules = WatchedSchedules::default();
+        listing.kvs.drain(..).for_each(|kv| schedules.insert(&kv));
+        loop {
+            while let Some(batch) = listing.watcher.try_next()? {
+                schedules.apply(&batch);
+            }
+            let (mut due, mut pause) = (Vec::new(), MAX_WAIT);
+            let (now, wall_time) = (store.now(), self.clock.now());
+            for schedule in schedules.0.values_mut() {
+                match schedule.time_left(now, wall_time, self.rank) {
+                    Duration::ZERO => due.push(schedule),
+                    left => pause = pause.min(left),
+                }
+            }
+            if due.is_empty() {
+                match run_unless(listing.watcher.next(), wait_for_timer(store, pause)).await {
+                    Ok(waited) => waited?,
+                    Err(batch) => schedules.apply(&batch.ok_or_else(Error::closed)??),
+                }
+                continue;
+            }
+            // The longest wait comes first, so that frequent schedules cannot starve the others.
+            due.sort_by_key(|schedule| schedule.not_before);
+            join_all(due.into_iter().take(MAX_CONCURRENT_RUNS).map(|it| it.run(self))).await;
+        }
+    }
+}
+
+/// The schedules by their keys.
+#[derive(Default)]
+struct WatchedSchedules(BTreeMap<Bytes, WatchedSchedule>);
+
+impl WatchedSchedules {
+    fn apply(&mut self, batch: &WatchBatch) {
+        for event in batch {
+            match event.kv().version() {
+                0 => drop(self.0.remove(event.key())),
+                _ => self.insert(event.kv()),
+            }
+        }
+    }
+
+    fn insert(&mut self, kv: &KeyValue) {
+        let mut schedule = WatchedSchedule::new(kv);
+        if let Some(before) = self.0.remove(kv.key()) {
+            schedule.log = before.log;
+            schedule.has_written_last = before.replaced_at == Some(kv.mod_revision());
+        }
+        self.0.insert(Bytes::copy_from_slice(kv.key()), schedule);
+    }
+}
+
+/// One version of a record, and what this runner has done about it.
+struct WatchedSchedule {
+    name: String,
+    revision: Revision,
+    parsed: Result<(ScheduleRecord, Timetable)>,
+    /// `None` if the runner has nothing to do until the record changes.
+    next_due: Option<u64>,
+    /// Whether this runner has written this version.
+    has_written_last: bool,
+    /// The revision at which this runner has written the next version.
+    replaced_at: Option<Revision>,
+    /// The time of the next attempt. Set when the runner notices that the schedule is due.
+    not_before: Option<Instant>,
+    backoff: RoleBackoff,
+    log: LogLimit,
+}
+
+impl WatchedSchedule {
+    fn new(kv: &KeyValue) -> Self {
+        let parsed = ScheduleRecord::decode(kv)
+            .and_then(|record| Timetable::new(&record.definition.timing).map(|it| (record, it)));
+        let active = parsed.as_ref().ok().filter(|(record, _)| !record.is_paused);
+        Self {
+            name: name_of(kv.key()),
+            revision: kv.mod_revision(),
+            next_due: active.and_then(|(record, timetable)| timetable.next_after(record.cursor)),
+            parsed,
+            has_written_last: false,
+            replaced_at: None,
+            not_before: None,
+            backoff: RoleBackoff::default(),
+            log: LogLimit::default(),
+        }
+    }
+
+    /// Returns the time until the next attempt, and reports a schedule that cannot become due.
+    fn time_left(&mut self, now: Instant, wall_time: u64, rank: u32) -> Duration {
+        let (record, timetable) = match &self.parsed {
+            Ok(parsed) => parsed,
+            Err(error) => {
+                report(&self.log, now, &self.name, error);
+                return Duration::MAX;
+            }
+        };
+        if record.is_ahead(wall_time) && self.log.allows(now) {
+            let (schedule, ahead) = (&self.name, Duration::from_millis(record.cursor - wall_time));
+            tracing::warn!(%schedule, ?ahead, "the cursor of a schedule is in the future");
+        }
+        let Some(due) = self.next_due else { return Duration::MAX };
+        if wall_time < due {
+            self.not_before = None;
+            return Duration::from_millis(due - wall_time);
+        }
+        // Without this, every runner would propose a transaction for every due time.
+        let hold_back = || {
+            let gap = timetable.next_after(due).map_or(u64::MAX, |next| next - due);
+            Duration::from_millis(gap / 2).min(MAX_HOLD_BACK) * (rank + 64) / 320
+        };
+        let first_attempt = || if self.has_written_last { now } else { now.after(hold_back()) };
+        self.not_before.get_or_insert_with(first_attempt).since(now)
+    }
+
+    /// Handles the next due time. After a failure, a later attempt follows.
+    async fn run(&mut self, runner: &RunnerContext<'_>) {
+        let (result, store) = (self.try_run(runner).await, &runner.context.store);
+        self.not_before = Some(store.now().after(self.backoff.next_pause(Duration::ZERO)));
+        if let Err(error) = result {
+            report(&self.log, store.now(), &self.name, &error);
+        }
+    }
+
+    async fn try_run(&mut self, runner: &RunnerContext<'_>) -> Result<()> {
+        let RunnerContext { context, clock, .. } = runner;
+        let (before, timetable) = self.parsed.as_ref().map_err(Error::duplicate)?;
+        // The clock comes first. Otherwise a job that has just finished could skip a later run.
+        let (mut record, now) = (before.clone(), clock.now());
+        let due = record.advance(timetable, now, before.would_overlap(context).await?);
+        if record != *before {
+            let job = due.map(|due| record.add_run(&context.store, job_id(&self.name, due)));
+            self.replaced_at = record.write(context, &self.name, self.revision, job).await?;
+            // Either way, the watcher delivers a newer version.
+            self.next_due = None;
+        }
+        Ok(())
+    }
+}
+
+/// Pauses after the errors of the runner that concern no single schedule.
+#[derive(Default)]
+struct RunnerRetries {
+    backoff: RoleBackoff,
+    log: LogLimit,
+}
+
+impl RunnerRetries {
+    /// Waits before the next attempt, or fails if the error cannot pass.
+    async fn pause(&mut self, store: &Store, error: Error, ran_for: Duration) -> Result<()> {
+        if !error.is_transient() && !error.is_compacted() {
+            return Err(error);
+        }
+        if self.log.allows(store.now()) {
+            tracing::warn!(%error, "a runner of schedules continues after an error");
+        }
+        wait_for_timer(store, self.backoff.next_pause(ran_for)).await
+    }
+}
+
+fn report(log: &LogLimit, now: Instant, schedule: &str, error: &Error) {
+    if log.allows(now) {
+        tracing::warn!(%schedule, %error, "a schedule cannot run");
+    }
+}

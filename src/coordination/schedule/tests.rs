@@ -1,0 +1,369 @@
+//! Schedules on a fake node, with a wall clock that the test sets.
+
+#[cfg(feature = "cron")]
+mod cron;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::timetable::Timing;
+use super::wall_clock::{MAX_TIME, to_system_time};
+use super::*;
+use crate::api::tests::fake::stepping::{notify_and_poll, poll_once, responding_node};
+use crate::api::tests::fake::{FakeNode, FakeResponse};
+use crate::coordination::Enqueue;
+use crate::state_machine::queue::{JobKey, JobPart};
+use crate::sync::Mutex;
+
+const HOUR: u64 = 3_600_000;
+
+/// A node, and the wall clock of all its runners.
+struct ScheduleBench {
+    node: Arc<FakeNode>,
+    store: Store,
+    schedules: Schedules,
+    time: Arc<Mutex<u64>>,
+}
+
+impl ScheduleBench {
+    /// Starts shortly after hour 10.
+    fn new() -> Self {
+        let ((node, store), time) = (responding_node(), Arc::new(Mutex::new(10 * HOUR + 7)));
+        let clock = Arc::clone(&time);
+        let schedules = store.schedules().with_clock(move || to_system_time(*clock.lock()));
+        Self { node, store, schedules, time }
+    }
+
+    fn job(&self) -> Enqueue {
+        self.store.queue("q").enqueue("v")
+    }
+
+    fn hourly(&self, name: &str) -> Schedule {
+        Schedule::every(name, Duration::from_millis(HOUR), self.job())
+    }
+
+    fn start(&self, schedules: impl IntoIterator<Item = Schedule>) -> ScheduleRunner {
+        let mut runner = self.schedules.run(schedules);
+        assert!(poll_once(&mut runner).is_none());
+        runner
+    }
+
+    /// Sets the wall clock, and lets the runner work through its longest pause.
+    fn run_at(&self, time: u64, runner: &mut ScheduleRunner) {
+        *self.time.lock() = time;
+        for _ in 0..12 {
+            self.node.advance_clock(Duration::from_millis(500));
+            assert!(notify_and_poll(&self.node, runner).is_none());
+        }
+    }
+
+    /// Returns the ids of all jobs, without their common prefix.
+    fn jobs(&self) -> Vec<String> {
+        let all = self.store.range(KeyRange::prefix(ReservedKind::Queue.prefix())).wait().unwrap();
+        let keys = all.kvs.iter().filter_map(|kv| JobKey::parse(kv.key()));
+        let ids = keys.filter(|(_, part)| *part == JobPart::Value).map(|(job, _)| job.id);
+        ids.map(|id| id.escape_ascii().to_string().replace("schedule/", "")).collect()
+    }
+
+    fn info(&self, name: &str) -> ScheduleInfo {
+        self.schedules.get(name).wait().unwrap().unwrap()
+    }
+
+    fn counts(&self, name: &str) -> (u64, u64) {
+        (self.info(name).runs, self.info(name).skipped)
+    }
+
+    fn cancel_last_job(&self, name: &str) {
+        assert!(self.store.queue("q").cancel(self.info(name).last_job.unwrap()).wait().unwrap());
+    }
+
+    fn take_writes(&self) -> usize {
+        self.node.take_log().iter().filter(|line| line.starts_with("write")).count()
+    }
+
+    /// Stores a record as another build would.
+    fn store_timing(&self, name: &str, timing: Timing) {
+        let (_, definition) = self.hourly(name).check(&self.store).unwrap();
+        let record = ScheduleRecord::new(ScheduleDefinition { timing, ..definition }, 10 * HOUR);
+        let context = CallContext::new(self.store.clone());
+        let mut write = Box::pin(record.write(&context, name, Revision::default(), None));
+        poll_once(&mut write).unwrap().unwrap().unwrap();
+    }
+}
+
+fn ids(name: &str, hours: impl IntoIterator<Item = u64>) -> Vec<String> {
+    hours.into_iter().map(|hour| format!("{name}@{}", hour * HOUR)).collect()
+}
+
+/// SCH-1, SCH-2
+#[test]
+fn an_interval_is_aligned_to_the_epoch_and_one_write_enqueues() {
+    let bench = ScheduleBench::new();
+    let mut runner = bench.start([bench.hourly("a/b%").allow_overlap()]);
+    bench.run_at(11 * HOUR - 1, &mut runner);
+    assert_eq!(bench.jobs(), [""; 0]);
+    let before = bench.node.revision();
+    bench.run_at(11 * HOUR, &mut runner);
+    assert_eq!((bench.jobs(), bench.node.revision()), (ids("a/b%", [11]), before.next()));
+    let expected = ScheduleInfo {
+        name: "a/b%".into(),
+        timing: "every 3600s".into(),
+        queue: "q".into(),
+        cursor: Some(to_system_time(11 * HOUR)),
+        next_due: Some(to_system_time(12 * HOUR)),
+        last_job: Some("schedule/a/b%@39600000".into()),
+        runs: 1,
+        ..ScheduleInfo::default()
+    };
+    assert_eq!(bench.schedules.list().wait().unwrap(), [expected]);
+}
+
+/// SCH-11
+#[test]
+fn many_runners_write_once_for_a_due_time_and_never_in_between() {
+    let bench = ScheduleBench::new();
+    let mut runners: Vec<_> = (0..5).map(|_| bench.start([bench.hourly("a")])).collect();
+    let run_all_at = |time, runners: &mut [ScheduleRunner]| {
+        *bench.time.lock() = time;
+        for _ in 0..300 {
+            bench.node.advance_clock(Duration::from_millis(10));
+            // No runner learns of a write in the step in which it happens.
+            bench.node.notify_watchers(crate::time::Instant::default());
+            runners.iter_mut().for_each(|runner| assert!(poll_once(runner).is_none()));
+        }
+        bench.take_writes()
+    };
+    assert_eq!(run_all_at(11 * HOUR - 1, &mut runners), 1);
+    run_all_at(11 * HOUR, &mut runners);
+    assert_eq!(run_all_at(12 * HOUR - 1, &mut runners), 0);
+    assert_eq!(run_all_at(12 * HOUR, &mut runners), 1);
+    assert_eq!(bench.store.leases().wait().unwrap().leases, []);
+}
+
+/// SCH-11
+#[test]
+fn only_the_runner_that_has_written_last_acts_at_once() {
+    let bench = ScheduleBench::new();
+    let mut first = bench.start([bench.hourly("a").allow_overlap()]);
+    bench.run_at(11 * HOUR, &mut first);
+    let mut second = bench.start([]);
+    let step = |runner: &mut ScheduleRunner| {
+        bench.node.advance_clock(Duration::from_secs(1));
+        assert!(notify_and_poll(&bench.node, runner).is_none());
+        bench.info("a").runs
+    };
+    *bench.time.lock() = 12 * HOUR;
+    assert_eq!([step(&mut second), step(&mut first), step(&mut second)], [1, 2, 2]);
+    drop(first);
+    *bench.time.lock() = 13 * HOUR;
+    assert_eq!([step(&mut second), step(&mut second)], [2, 3]);
+}
+
+/// SCH-1: a stale leader has doubled runs in Oban.
+#[test]
+fn a_runner_with_an_old_record_enqueues_nothing() {
+    let bench = ScheduleBench::new();
+    let mut runner = bench.start([bench.hourly("a")]);
+    let context = CallContext::new(bench.store.clone());
+    let (mut stale, read_at) =
+        poll_once(&mut Box::pin(read_existing(&context, "a"))).unwrap().unwrap();
+    bench.run_at(11 * HOUR, &mut runner);
+    bench.cancel_last_job("a");
+    let job = stale.add_run(&bench.store, record::job_id("a", 11 * HOUR));
+    let mut write = Box::pin(stale.write(&context, "a", read_at, Some(job)));
+    assert_eq!(poll_once(&mut write).unwrap().unwrap(), None);
+    assert_eq!(bench.jobs(), [""; 0]);
+}
+
+/// SCH-3: declaring again drops the overdue run in `BullMQ`.
+#[test]
+fn a_declaration_keeps_an_overdue_run_unless_the_times_change() {
+    let bench = ScheduleBench::new();
+    let declare = |schedule| bench.schedules.declare(schedule).wait().unwrap();
+    assert!(["same", "job", "times"].iter().all(|name| declare(bench.hourly(name))));
+    *bench.time.lock() = 12 * HOUR + 5;
+    let before = bench.node.revision();
+    assert!(!declare(bench.hourly("same")));
+    assert_eq!(bench.node.revision(), before);
+    let hour = Duration::from_millis(HOUR);
+    assert!(declare(Schedule::every("job", hour, bench.store.queue("q").enqueue("new"))));
+    assert!(declare(Schedule::every("times", hour / 2, bench.job())));
+    bench.run_at(12 * HOUR + 5, &mut bench.start([bench.hourly("same")]));
+    assert_eq!(bench.jobs(), [ids("job", [12]), ids("same", [12])].concat());
+    let value = bench.store.queue("q").value(bench.info("job").last_job.unwrap()).wait().unwrap();
+    assert_eq!((&*value.unwrap(), bench.counts("times")), (&b"new"[..], (0, 2)));
+}
+
+/// SCH-4: a pause of the process ends the schedule in two Rust crates.
+#[test]
+fn missed_runs_follow_their_policy() {
+    for (policy, late, hours) in [
+        (MissedRuns::Latest, HOUR - 1, vec![15]),
+        (MissedRuns::UpTo(3), HOUR - 1, vec![13, 14, 15]),
+        (MissedRuns::UpTo(1000), 0, vec![11, 12, 13, 14, 15]),
+        (MissedRuns::Skip, 60_000, vec![15]),
+        (MissedRuns::Skip, 60_001, vec![]),
+    ] {
+        let bench = ScheduleBench::new();
+        let mut runner = bench.start([bench.hourly("a").missed_runs(policy).allow_overlap()]);
+        bench.run_at(15 * HOUR + late, &mut runner);
+        let runs = hours.len() as u64;
+        assert_eq!((bench.jobs(), bench.counts("a")), (ids("a", hours), (runs, 5 - runs)));
+        bench.run_at(16 * HOUR, &mut runner);
+        assert_eq!(bench.counts("a"), (runs + 1, 5 - runs));
+    }
+}
+
+/// SCH-4: many missed runs end a schedule in Kubernetes.
+#[test]
+fn no_number_of_missed_runs_ends_a_schedule() {
+    let bench = ScheduleBench::new();
+    let mut runner = bench.start([Schedule::every("a", Duration::from_millis(1), bench.job())]);
+    bench.run_at(u64::MAX, &mut runner);
+    assert_eq!(bench.jobs(), [format!("a@{MAX_TIME}")]);
+    assert_eq!(bench.counts("a"), (1, MAX_TIME - 10 * HOUR - 8));
+}
+
+/// SCH-5: a long run ends the schedule in two Rust crates.
+#[test]
+fn an_overlapping_run_is_skipped_or_waits() {
+    for (policy, last, counts) in
+        [(MissedRuns::Latest, vec![], (1, 3)), (MissedRuns::UpTo(2), vec![13], (2, 1))]
+    {
+        let bench = ScheduleBench::new();
+        let mut runner = bench.start([bench.hourly("a").missed_runs(policy)]);
+        (11..=14).for_each(|hour| bench.run_at(hour * HOUR, &mut runner));
+        assert_eq!(bench.jobs(), ids("a", [11]));
+        bench.cancel_last_job("a");
+        bench.run_at(14 * HOUR + 1, &mut runner);
+        assert_eq!((bench.jobs(), bench.counts("a")), (ids("a", last), counts));
+        bench.store.queue("q").clear().wait().unwrap();
+        bench.run_at(15 * HOUR, &mut runner);
+        assert_eq!(bench.info("a").runs, counts.0 + 1);
+    }
+}
+
+/// SCH-6
+#[test]
+fn a_clock_that_steps_back_repeats_nothing_until_a_reset() {
+    let bench = ScheduleBench::new();
+    let mut runner = bench.start([bench.hourly("a")]);
+    bench.run_at(20 * HOUR, &mut runner);
+    bench.cancel_last_job("a");
+    for (time, is_ahead) in [(12 * HOUR, true), (20 * HOUR - 60_000, false), (20 * HOUR, false)] {
+        bench.run_at(time, &mut runner);
+        assert_eq!((bench.info("a").runs, bench.info("a").is_ahead), (1, is_ahead));
+    }
+    *bench.time.lock() = 12 * HOUR;
+    bench.schedules.pause("a").wait().unwrap();
+    bench.schedules.resume("a").wait().unwrap();
+    assert!(bench.info("a").is_ahead);
+    bench.schedules.reset("a").wait().unwrap();
+    assert!(!bench.info("a").is_ahead);
+    *bench.time.lock() = 13 * HOUR + 1;
+    bench.schedules.reset("a").wait().unwrap();
+    bench.run_at(13 * HOUR + 1, &mut runner);
+    assert_eq!(bench.jobs(), ids("a", [13]));
+}
+
+/// SCH-7
+#[test]
+fn a_schedule_is_paused_triggered_resumed_and_deleted() {
+    let bench = ScheduleBench::new();
+    let (schedules, mut runner) = (&bench.schedules, bench.start([bench.hourly("a")]));
+    schedules.pause("a").wait().unwrap();
+    assert!(schedules.declare(bench.hourly("a").missed_runs(MissedRuns::Skip)).wait().unwrap());
+    bench.run_at(12 * HOUR, &mut runner);
+    assert!(bench.info("a").is_paused && bench.jobs().is_empty());
+
+    let first = schedules.trigger("a").wait().unwrap().unwrap();
+    assert_eq!(schedules.trigger("a").wait().unwrap(), None);
+    bench.cancel_last_job("a");
+    assert_ne!(schedules.trigger("a").wait().unwrap().unwrap(), first);
+    bench.cancel_last_job("a");
+    assert_eq!(bench.info("a").next_due, Some(to_system_time(11 * HOUR)));
+
+    schedules.resume("a").wait().unwrap();
+    bench.run_at(12 * HOUR, &mut runner);
+    assert_eq!(bench.counts("a"), (2, 2));
+    *bench.time.lock() = 13 * HOUR;
+    schedules.resume("a").wait().unwrap();
+    bench.run_at(13 * HOUR, &mut runner);
+    assert!(schedules.delete("a").wait().unwrap() && !schedules.delete("a").wait().unwrap());
+    bench.run_at(14 * HOUR, &mut runner);
+    assert_eq!((bench.jobs(), schedules.get("a").wait().unwrap()), (ids("a", [13]), None));
+    assert!(schedules.pause("a").wait().unwrap_err().is_key_not_found());
+}
+
+/// SCH-9
+#[test]
+fn an_invalid_schedule_is_refused() {
+    let bench = ScheduleBench::new();
+    let (second, queue) = (Duration::from_secs(1), bench.store.queue("q"));
+    let every = |interval| Schedule::every("a", interval, bench.job());
+    let with_job = |job| Schedule::every("a", second, job);
+    for (schedule, text) in [
+        (every(Duration::ZERO), "is zero"),
+        (every(Duration::from_micros(1500)), "no whole number"),
+        (every(Duration::from_millis(u64::MAX)), "never due"),
+        (every(second).missed_runs(MissedRuns::UpTo(0)), "limit 1 to 1000"),
+        (every(second).missed_runs(MissedRuns::UpTo(1001)), "limit 1 to 1000"),
+        (bench.hourly(""), "empty"),
+        (bench.hourly(&"n".repeat(201)), "limit 200"),
+        (with_job(bench.job().id("mine")), "has an id"),
+        (with_job(bench.job().id_window(second)), "id window"),
+        (with_job(queue.enqueue(vec![0; 65_537])), "limit 65536"),
+        (with_job(bench.store.scoped("s/").queue("q").enqueue("v")), "not in the scope"),
+    ] {
+        let error = poll_once(&mut bench.schedules.run([schedule])).unwrap().unwrap_err();
+        assert!(error.is_invalid() && error.to_string().contains(text), "{error}");
+    }
+    assert_eq!(bench.take_writes(), 0);
+}
+
+/// SCH-10: an election has lost runs in Dkron.
+#[test]
+fn a_runner_outlasts_outages_also_at_its_start() {
+    let bench = ScheduleBench::new();
+    bench.node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
+    let mut runner = bench.start([bench.hourly("a").allow_overlap()]);
+    bench.run_at(10 * HOUR, &mut runner);
+    bench.node.set_response(FakeResponse::Normal);
+    bench.run_at(10 * HOUR, &mut runner);
+    for (hour, fault) in
+        [(11, FakeResponse::Fail(ErrorKind::Timeout)), (12, FakeResponse::UnknownOutcome)]
+    {
+        bench.node.set_response(fault);
+        bench.run_at(hour * HOUR, &mut runner);
+        bench.node.set_response(FakeResponse::Normal);
+        bench.run_at(hour * HOUR, &mut runner);
+    }
+    assert_eq!((bench.jobs(), bench.counts("a")), (ids("a", [11, 12]), (2, 0)));
+}
+
+/// SCH-10
+#[test]
+fn a_full_queue_and_bad_records_hold_up_no_other_schedule() {
+    let bench = ScheduleBench::new();
+    bench.store.put(record_key("garbage").unwrap(), "\x02 of a newer release").wait().unwrap();
+    bench.store_timing("zero", Timing::Every(0));
+    bench.store_timing("mars", Timing::Cron { pattern: "* * * * *".into(), zone: "Mars".into() });
+    let blocker = bench.job().wait().unwrap().id;
+    let full = Schedule::every("full", Duration::from_millis(HOUR), bench.job().max_len(1));
+    let mut runner = bench.start([full, bench.hourly("good")]);
+    bench.run_at(11 * HOUR, &mut runner);
+    assert_eq!((bench.counts("full"), bench.counts("good")), ((0, 0), (1, 0)));
+    let all = bench.schedules.list().wait().unwrap();
+    let bad: Vec<_> = all.iter().filter(|it| it.error.is_some()).map(|it| &it.name).collect();
+    assert_eq!(bad, ["garbage", "mars", "zero"]);
+    let reason = if cfg!(feature = "cron") { "is unknown" } else { "with the feature \"cron\"" };
+    assert!(bench.info("mars").error.unwrap().contains(reason));
+    bench.schedules.pause("mars").wait().unwrap();
+    assert!(bench.schedules.pause("garbage").wait().unwrap_err().is_undecodable());
+    assert!(bench.schedules.declare(bench.hourly("garbage")).wait().unwrap());
+
+    bench.cancel_last_job("good");
+    bench.store.queue("q").cancel(blocker).wait().unwrap();
+    bench.run_at(11 * HOUR, &mut runner);
+    assert_eq!(bench.jobs(), ids("full", [11]));
+}

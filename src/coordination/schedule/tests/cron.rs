@@ -1,0 +1,154 @@
+//! Cron patterns. Most cases are faults that other libraries have.
+
+use jiff::Timestamp;
+use jiff::tz::TimeZoneDatabase;
+
+use super::super::timetable::Timetable;
+use super::*;
+
+const BERLIN: &str = "Europe/Berlin";
+
+fn time(text: &str) -> u64 {
+    text.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap()
+}
+
+/// Returns the due times of a schedule that was declared, stored and read again.
+fn stored_timetable(pattern: &str, zone: &str) -> Timetable {
+    let bench = ScheduleBench::new();
+    bench.schedules.declare(Schedule::cron("a", pattern, bench.job()).zone(zone)).wait().unwrap();
+    let kv = bench.store.get(record_key("a").unwrap()).wait().unwrap().kv.unwrap();
+    Timetable::new(&ScheduleRecord::decode(&kv).unwrap().definition.timing).unwrap()
+}
+
+/// Checks the first due times after `from`, as local times with the hours of their offset.
+#[track_caller]
+fn assert_due(pattern: &str, zone: &str, from: &str, expected: &[&str]) {
+    let (timetable, mut cursor) = (stored_timetable(pattern, zone), time(from));
+    let zone = TimeZoneDatabase::bundled().get(zone).unwrap();
+    let due = expected.iter().map(|_| {
+        cursor = timetable.next_after(cursor).unwrap();
+        let due = Timestamp::from_millisecond(cursor.try_into().unwrap()).unwrap();
+        due.to_zoned_datetime(zone.clone()).strftime("%a %m-%d %H:%M%:::z").to_string()
+    });
+    assert_eq!(due.collect::<Vec<_>>(), expected);
+}
+
+/// SCH-8: the serialized form of croner turns Monday into Tuesday, and saffron adds Friday.
+#[test]
+fn weekdays_keep_their_meaning_in_the_store() {
+    let from = "2027-01-01T00:00Z";
+    assert_due("0 9 * * MON", "UTC", from, &["Mon 01-04 09:00+00", "Mon 01-11 09:00+00"]);
+    let weekend = ["Sat 01-02 09:00+00", "Sun 01-03 09:00+00", "Sat 01-09 09:00+00"];
+    for pattern in ["0 9 * * SAT-SUN", "0 9 * * 6-7", "0 9 * * 0,6"] {
+        assert_due(pattern, "UTC", from, &weekend);
+    }
+}
+
+/// SCH-8: croniter reads `5-5` as all hours, and cronexpr misses the last day of December.
+#[test]
+fn the_fields_have_their_documented_meaning() {
+    for (pattern, expected) in [
+        ("0 5-5 * * *", ["Wed 12-01 05:00+00", "Thu 12-02 05:00+00"]),
+        ("0 0 L * *", ["Fri 12-31 00:00+00", "Mon 01-31 00:00+00"]),
+        ("0 0 * * FRI#2", ["Fri 12-10 00:00+00", "Fri 01-14 00:00+00"]),
+        ("0 0 2 * MON", ["Thu 12-02 00:00+00", "Mon 12-06 00:00+00"]),
+        ("0 0 29 2 *", ["Tue 02-29 00:00+00", "Sun 02-29 00:00+00"]),
+        ("30 0 3 * * *", ["Wed 12-01 03:00+00", "Thu 12-02 03:00+00"]),
+        ("@daily", ["Thu 12-02 00:00+00", "Fri 12-03 00:00+00"]),
+    ] {
+        assert_due(pattern, "UTC", "2027-12-01T00:00:00.5Z", &expected);
+    }
+}
+
+/// SCH-8: by default, croner skips such a list in the gap and doubles it in the repeated hour.
+#[test]
+fn a_fixed_time_runs_at_the_end_of_a_gap_and_once_in_a_repeated_hour() {
+    let spring = ["Sun 03-28 03:00+02", "Sun 03-28 14:30+02", "Mon 03-29 02:30+02"];
+    assert_due("30 2,14 * * *", BERLIN, "2027-03-27T23:00Z", &spring);
+    let autumn = ["Sun 10-31 02:30+02", "Sun 10-31 14:30+01"];
+    assert_due("30 2,14 * * *", BERLIN, "2027-10-30T23:00Z", &autumn);
+    assert_due("30 2,14 * * *", BERLIN, "2027-10-31T01:10Z", &autumn[1..]);
+    let merged = ["Sun 03-28 03:00+02", "Sun 03-28 03:30+02"];
+    assert_due("0,30 2,3 * * *", BERLIN, "2027-03-27T23:00Z", &merged);
+}
+
+/// SCH-8: croner 5.1.2 drops this run.
+#[test]
+fn a_fixed_time_runs_even_if_its_gap_ends_on_the_next_day() {
+    let expected = ["Sun 03-28 00:00-01", "Sat 04-03 23:30-01"];
+    assert_due("30 23 * * SAT", "America/Nuuk", "2027-03-25T00:00Z", &expected);
+}
+
+/// SCH-8: jiff-cron loses the rest of the day on which summer time begins.
+#[test]
+fn a_wildcard_follows_the_local_time() {
+    let spring = ["Sun 03-28 00:00+01", "Sun 03-28 04:00+02", "Sun 03-28 06:00+02"];
+    assert_due("0 */2 * * *", BERLIN, "2027-03-27T22:30Z", &spring);
+    let autumn = ["Sun 10-31 02:30+02", "Sun 10-31 02:30+01", "Sun 10-31 03:30+01"];
+    assert_due("30 * * * *", BERLIN, "2027-10-31T00:00Z", &autumn);
+}
+
+/// SCH-8: in the repeated hour, the crate cron returns a time in the past.
+#[test]
+fn the_next_time_is_the_same_from_every_earlier_time() {
+    for pattern in ["30 2 * * *", "*/20 * * * *", "15,45 1-3 * * *", "10 */2 * * *"] {
+        let timetable = stored_timetable(pattern, BERLIN);
+        for start in ["2027-03-27T23:00Z", "2027-10-30T23:00Z"].map(time) {
+            let mut next = timetable.next_after(start).unwrap();
+            for now in (start..start + 4 * HOUR).step_by(299_500) {
+                if now >= next {
+                    next = timetable.next_after(next).unwrap();
+                }
+                assert!(next > now);
+                assert_eq!(timetable.next_after(now), Some(next), "{pattern} at {now}");
+            }
+        }
+    }
+}
+
+/// SCH-8: summer time has started one job thousands of times in Nomad.
+#[test]
+fn a_daily_time_runs_once_on_each_day_of_a_year() {
+    let (start, end) = (time("2027-01-01T00:00:01Z"), time("2028-01-01T00:00:01Z"));
+    for zone in [BERLIN, "America/New_York", "America/Santiago", "Australia/Lord_Howe"] {
+        for pattern in ["0 0 * * *", "45 1 * * *", "15 2 * * *", "30 23 * * *"] {
+            assert_eq!(stored_timetable(pattern, zone).count(start, end), 365, "{pattern} {zone}");
+        }
+    }
+}
+
+/// SCH-2, SCH-4, SCH-8
+#[test]
+fn a_runner_catches_up_after_years_and_the_default_zone_is_utc() {
+    let bench = ScheduleBench::new();
+    let often = Schedule::cron("a", "* * * * * *", bench.job()).missed_runs(MissedRuns::UpTo(2));
+    let mut runner =
+        bench.start([often.allow_overlap(), Schedule::cron("b", "0 3 1 1 *", bench.job())]);
+    let now = time("2027-06-01T00:00Z");
+    bench.run_at(now + 999, &mut runner);
+    let new_year = time("2027-01-01T03:00Z");
+    let expected = [format!("a@{}", now - 1000), format!("a@{now}"), format!("b@{new_year}")];
+    assert_eq!(bench.jobs(), expected);
+    assert_eq!((bench.counts("a"), bench.counts("b")), ((2, 10_000), (1, 56)));
+}
+
+/// SCH-9
+#[test]
+fn an_invalid_pattern_or_zone_is_refused() {
+    let bench = ScheduleBench::new();
+    let cron = |pattern: &str| Schedule::cron("a", pattern, bench.job());
+    for (schedule, text) in [
+        (cron(""), "is invalid"),
+        (cron("61 * * * *"), "is invalid"),
+        (cron("*/0 * * * *"), "is invalid"),
+        (cron("0 0 0 1 1 * 2030"), "is invalid"),
+        (cron(&"1,".repeat(300)), "limit 512"),
+        (cron("0 0 30 2 *"), "never due"),
+        (cron("@daily").zone("Europe/Atlantis"), "is unknown"),
+        (cron("@daily").zone("Etc/Unknown"), "is unknown"),
+        (bench.hourly("a").zone(BERLIN), "has no zone"),
+    ] {
+        let error = bench.schedules.declare(schedule).wait().unwrap_err();
+        assert!(error.is_invalid() && error.to_string().contains(text), "{error}");
+    }
+}

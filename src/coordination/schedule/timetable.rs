@@ -1,0 +1,94 @@
+//! The due times of a schedule.
+
+use std::time::Duration;
+use std::{fmt, iter};
+
+#[cfg(feature = "cron")]
+use super::cron::CronTimes;
+use super::wall_clock::MAX_TIME;
+use crate::codec::impl_encode;
+use crate::error::{Error, Result};
+
+/// The most due times of a pattern that one count includes. Each one needs a search.
+#[cfg(feature = "cron")]
+const MAX_COUNT: usize = 10_000;
+
+/// The due times as they are stored. Every build can read them, also without the feature `cron`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Timing {
+    /// In milliseconds.
+    Every(u64),
+    /// The texts of the user.
+    Cron { pattern: String, zone: String },
+}
+
+impl_encode!(enum Timing { 1: Every(interval), 2: Cron { pattern, zone } });
+
+impl fmt::Display for Timing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Every(interval) => write!(f, "every {:?}", Duration::from_millis(*interval)),
+            Self::Cron { pattern, zone } => write!(f, "{pattern:?} in {zone}"),
+        }
+    }
+}
+
+/// A [`Timing`] that this build can compute.
+pub(super) enum Timetable {
+    /// Never 0.
+    Every(u64),
+    #[cfg(feature = "cron")]
+    Cron(Box<CronTimes>),
+}
+
+impl Timetable {
+    pub(super) fn new(timing: &Timing) -> Result<Self> {
+        match timing {
+            Timing::Every(0) => Err(Error::invalid("the interval is zero (minimum 1 ms)")),
+            Timing::Every(interval) => Ok(Self::Every(*interval)),
+            #[cfg(feature = "cron")]
+            Timing::Cron { pattern, zone } => Ok(Self::Cron(CronTimes::new(pattern, zone)?.into())),
+            #[cfg(not(feature = "cron"))]
+            Timing::Cron { .. } => Err(Error::invalid(format!(
+                "cannot compute {timing}: build the program with the feature \"cron\" of quorate"
+            ))),
+        }
+    }
+
+    /// Returns the first due time that is later than `time`.
+    pub(super) fn next_after(&self, time: u64) -> Option<u64> {
+        let next = match self {
+            Self::Every(interval) => (time - time % interval).checked_add(*interval),
+            #[cfg(feature = "cron")]
+            Self::Cron(times) => times.next_after(time),
+        };
+        next.filter(|next| *next <= MAX_TIME)
+    }
+
+    /// Counts the due times after `after` and up to `until`. A pattern has a limit.
+    pub(super) fn count(&self, after: u64, until: u64) -> u64 {
+        match self {
+            Self::Every(interval) => (until / interval).saturating_sub(after / interval),
+            #[cfg(feature = "cron")]
+            Self::Cron(_) => self.between(after, until).take(MAX_COUNT).count() as u64,
+        }
+    }
+
+    /// Returns the oldest of the latest `runs` due times after `after` and up to `until`.
+    ///
+    /// The work is logarithmic in the length of the span, so no outage is too long.
+    pub(super) fn oldest_of_latest(&self, after: u64, until: u64, runs: usize) -> Option<u64> {
+        let has_more = |after| self.between(after, until).nth(runs).is_some();
+        let (mut low, mut high) = (after, if has_more(after) { until } else { after });
+        while high - low > 1 {
+            let middle = low.midpoint(high);
+            *(if has_more(middle) { &mut low } else { &mut high }) = middle;
+        }
+        self.between(high, until).next()
+    }
+
+    fn between(&self, after: u64, until: u64) -> impl Iterator<Item = u64> {
+        let all = iter::successors(self.next_after(after), |time| self.next_after(*time));
+        all.take_while(move |time| *time <= until)
+    }
+}

@@ -188,6 +188,11 @@ pub fn with_decoder(queue: &Queue, decode: fn(&[u8]) -> Result<Box<[u8]>>) -> Qu
     queue.with_decoder(decode)
 }
 
+/// Returns the state in the record of a schedule, without its name.
+pub fn decode_schedule(record: bytes::Bytes) -> Option<crate::schedule::ScheduleInfo> {
+    crate::schedule::ScheduleInfo::decode(record)
+}
+
 pub fn client_server(node: &Arc<dyn Backend>) -> crate::client::ClientServer {
     crate::client::ClientServer::new(Arc::clone(node))
 }

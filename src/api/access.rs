@@ -105,9 +105,7 @@ impl Access {
     /// To run or trigger a schedule, a handle also needs its [queue](Self::queue). A party that
     /// may write schedules can let a runner enqueue into every queue that the runner may write.
     pub fn schedules(self) -> Self {
-        self.read_write(KeyRange::prefix(
-            ReservedKind::Schedule.prefix(),
-        ))
+        self.read_write(KeyRange::prefix(ReservedKind::Schedule.prefix()))
     }
 
     /// Allows all calls of a [lock](crate::Store::lock).

@@ -13,6 +13,7 @@ const LEFTOVER_MARKERS: &[&str] =
 /// The files that may sleep, with the reason. All other code must wait for an event.
 const MAY_SLEEP: &[(&str, &str)] = &[
     ("crates/quorate-sim/src/scenarios/shards.rs", "workers sleep in simulated time"),
+    ("crates/quorate-sim/src/selftest/workload/schedules.rs", "runners sleep in simulated time"),
     ("crates/quorate-sim/src/selftest/workload/shards.rs", "workers sleep in simulated time"),
     ("crates/quorate-sim/src/selftest/run/values.rs", "a slow backup takes simulated time"),
     ("tools/load/etcd-client/src/main.rs", "it renews leases, and pauses after a failure"),

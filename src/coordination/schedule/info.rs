@@ -58,10 +58,18 @@ pub struct ScheduleInfo {
 impl ScheduleInfo {
     pub(super) fn new(kv: &KeyValue, now: u64) -> Self {
         let name = name_of(kv.key());
-        let record = match ScheduleRecord::decode(kv) {
-            Ok(record) => record,
-            Err(error) => return Self { name, error: Some(error.to_string()), ..Self::default() },
-        };
+        match ScheduleRecord::decode(kv) {
+            Ok(record) => Self::of_record(name, record, now),
+            Err(error) => Self { name, error: Some(error.to_string()), ..Self::default() },
+        }
+    }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub(crate) fn decode(record: Bytes) -> Option<Self> {
+        Some(Self::of_record(String::new(), ScheduleRecord::parse(record)?, u64::MAX))
+    }
+
+    fn of_record(name: String, record: ScheduleRecord, now: u64) -> Self {
         let next_due =
             Timetable::new(&record.definition.timing).map(|it| it.next_after(record.cursor));
         Self {

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
 use super::timetable::{Timetable, Timing};
 use super::wall_clock::{MAX_TIME, to_system_time};
@@ -56,16 +56,18 @@ impl ScheduleRecord {
     pub(super) fn decode(kv: &KeyValue) -> Result<Self> {
         let name = name_of(kv.key());
         let has_own_key = record_key(&name).is_ok_and(|key| key == kv.key());
-        match decode_all(ByteReader::new(kv.value_bytes()), "schedule") {
-            Ok((VERSION, record)) if has_own_key => Ok(record),
-            _ => Err(Error::new(
-                ErrorKind::Undecodable,
-                format!(
-                    "cannot read the record of the schedule {name:?}: use a newer release, or \
-                     declare the schedule again"
-                ),
-            )),
-        }
+        Self::parse(kv.value_bytes()).filter(|_| has_own_key).ok_or_else(|| {
+            let text = format!(
+                "cannot read the record of the schedule {name:?}: use a newer release, or declare \
+                 the schedule again"
+            );
+            Error::new(ErrorKind::Undecodable, text)
+        })
+    }
+
+    pub(super) fn parse(bytes: Bytes) -> Option<Self> {
+        let (version, record): (u64, _) = decode_all(ByteReader::new(bytes), "schedule").ok()?;
+        (version == VERSION).then_some(record)
     }
 
     pub(super) fn redefined(mut self, definition: ScheduleDefinition, now: u64) -> Self {

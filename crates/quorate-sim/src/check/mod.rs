@@ -63,6 +63,7 @@ mod log;
 mod members;
 pub mod model;
 pub mod replay;
+pub mod schedules;
 pub(crate) mod shards;
 mod state;
 mod term_log;

@@ -22,6 +22,7 @@ use crate::check::lease::{LeaseChecker, Leases, Reliance};
 use crate::check::lock::{HoldMode, QueueName, WaitQueues, reserved_prefix};
 use crate::check::model::Model;
 use crate::check::replay::SharedReplay;
+use crate::check::schedules::ScheduleCalls;
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use crate::failure::Failure;
@@ -50,6 +51,7 @@ pub(crate) struct HolderRecords {
     pub(crate) jobs: JobCalls,
     /// The states that each election observer has returned, keyed by client number.
     pub(crate) observers: BTreeMap<u64, ObserverHistory>,
+    pub(crate) schedules: ScheduleCalls,
     rounds: BarrierRounds,
     guards: Vec<GuardRecord>,
     /// The numbers of leases and locks that clients have held so far.
@@ -313,6 +315,7 @@ impl HolderChecks {
         self.check_end_of_jobs();
         self.check(|records, model| {
             records.wait_queues.check_end(model)?;
+            records.schedules.check_end(model)?;
             records.observers.values().try_for_each(|seen| seen.check(model))
         });
         let expired_in_later_term = self.leases.lock().expired_in_later_term();

@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::faults::{Fault, Faults};
 use crate::rng::{Seed, SimRng};
 use crate::selftest::holder_checks::HolderChecks;
-use crate::selftest::workload::Endpoints;
+use crate::selftest::workload::{Endpoints, ScheduleWorkload};
 
 /// The maximum drift of a clock in parts per million. Two clocks then drift apart by less than
 /// 0.1%, which is the safety margin of lease deadlines.
@@ -59,6 +59,7 @@ pub(super) fn check_after_faults(
         cluster.fail(format!("REC-25: no lease is left, but the key {key} still exists"));
     }
     jobs::drain_queues(endpoints, settings, checks)?;
+    ScheduleWorkload::new(endpoints, checks).check_progress()?;
     check_sessions(endpoints, settings, checks)
 }
 

@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use self::election::AbandonedLeadership;
 pub(crate) use self::request::election_names;
 use super::endpoints::{Endpoint, Endpoints};
+use super::schedules::ScheduleWorkload;
 use super::waker::with_timeout;
 use crate::check::lease::Reliance;
 use crate::cluster::Cluster;
@@ -99,6 +100,7 @@ impl HolderWorkload {
     pub(crate) fn start(&mut self, endpoints: &Endpoints, checks: &HolderChecks) -> usize {
         let cluster = &endpoints.cluster;
         cluster.randomize_clock_offsets(&mut self.rng);
+        ScheduleWorkload::new(endpoints, checks).start(self.until);
         let mut observers = 0;
         let shared = Arc::<SharedByHolders>::default();
         let (count, workers) = (self.count.max(PRODUCER) + 1, self.rng.below(MAX_WORKERS + 1));

@@ -1,0 +1,190 @@
+//! Checks each change of the record of a schedule, together with the jobs of its revision.
+//!
+//! The checker knows every time that a wall clock has shown. A step of a cursor is correct if the
+//! policy of the schedule leads to it for a time that was read since the previous change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
+
+use super::model::{Change, Model};
+use crate::checker::CheckOutcome;
+use quorate::Revision;
+use quorate::internals::decode_schedule;
+use quorate::schedule::MissedRuns;
+
+/// The scope of the schedules, and the name of their queue.
+pub const SCOPE: &str = "s/";
+pub const QUEUE: &str = "runs";
+
+/// How late a run can be with [`MissedRuns::Skip`], in milliseconds.
+const MAX_LATENESS: u64 = 60_000;
+
+/// A schedule of a run. Times and spans are in milliseconds.
+#[derive(Clone, Debug)]
+pub struct SimSchedule {
+    pub name: String,
+    pub interval: u64,
+    pub missed_runs: MissedRuns,
+    pub allows_overlap: bool,
+}
+
+/// The schedules of a run, and what their runners and operators have seen.
+#[derive(Debug, Default)]
+pub struct ScheduleCalls {
+    pub schedules: Vec<SimSchedule>,
+    /// The times that runners have read, each with the newest revision at that moment.
+    readings: BTreeSet<(Revision, u64)>,
+    /// The times of the calls of `reset` and of `resume`, each with its schedule.
+    pub resets: BTreeSet<(String, u64)>,
+    pub resumptions: BTreeSet<(String, u64)>,
+}
+
+/// One version of a record.
+#[derive(Clone, Debug)]
+pub struct ScheduleVersion {
+    revision: Revision,
+    pub cursor: u64,
+    is_paused: bool,
+    last_job: Option<String>,
+    runs: u64,
+    skipped: u64,
+}
+
+impl ScheduleCalls {
+    pub fn record_reading(&mut self, newest: Revision, time: u64) {
+        self.readings.insert((newest, time));
+    }
+
+    /// Checks the whole history of all schedules.
+    pub fn check_end(&self, model: &Model) -> CheckOutcome {
+        self.schedules.iter().try_for_each(|schedule| {
+            self.check_history(model, schedule).map_err(|error| format!("{error}, in {schedule:?}"))
+        })
+    }
+
+    fn check_history(&self, model: &Model, schedule: &SimSchedule) -> CheckOutcome {
+        let prefix = job_key("value", &format!("schedule/{}@", schedule.name));
+        let mut jobs = BTreeMap::new();
+        for (job, _) in model.generations(prefix.clone().into()) {
+            // The id of a triggered job has no plain number.
+            let due = String::from_utf8_lossy(&job.key[prefix.len()..]).parse::<u64>().ok();
+            if jobs.insert(job.at.0, due).is_some() {
+                return Err(format!("SCH-1: revision {} has two jobs", job.at.0));
+            }
+        }
+        let (mut previous, mut enqueued) = (None::<ScheduleVersion>, BTreeSet::new());
+        for change in model.changes_of(&schedule.key()) {
+            let after = ScheduleVersion::of(change).ok_or("SCH-1: the record is unreadable")?;
+            let Some(before) = previous.replace(after.clone()) else { continue };
+            let job = jobs.remove(&after.revision);
+            if let Some(Some(due)) = job
+                && (!enqueued.insert(due) || due != after.cursor || due <= before.cursor)
+            {
+                return Err(format!("SCH-1: {due} has a job again, from {before:?} to {after:?}"));
+            }
+            self.check_step(model, schedule, &before, &after, job)
+                .map_err(|error| format!("{error}, from {before:?} to {after:?}"))?;
+            // A reset lets the later due times run again.
+            enqueued.split_off(&(after.cursor + 1));
+        }
+        jobs.pop_first().map_or(Ok(()), |job| Err(format!("SCH-1: {job:?} has moved no cursor")))
+    }
+
+    /// Checks one change. `job` is its new job, with the due time unless it was triggered.
+    fn check_step(
+        &self,
+        model: &Model,
+        schedule: &SimSchedule,
+        before: &ScheduleVersion,
+        after: &ScheduleVersion,
+        job: Option<Option<u64>>,
+    ) -> Result<(), &'static str> {
+        let call = (schedule.name.clone(), after.cursor);
+        if after.cursor < before.cursor && !self.resets.contains(&call) {
+            return Err("SCH-6: the cursor goes back without a reset");
+        }
+        let exists = |part, id: &Option<String>, at| {
+            id.as_ref().is_some_and(|id| model.get(&job_key(part, id), at).is_some())
+        };
+        // The workload has no workers, so each job is ready until it is cancelled.
+        let overlaps = |at| !schedule.allows_overlap && exists("ready", &before.last_job, at);
+        let (has_run, just_before) =
+            (after.runs != before.runs, Revision::new(after.revision.get() - 1));
+        // After a reset, the job of a due time can still exist.
+        let is_duplicate = has_run && exists("value", &after.last_job, just_before);
+        if after.runs != before.runs + u64::from(job.is_some() || is_duplicate) {
+            return Err("SCH-1: the number of runs does not match the jobs");
+        }
+        if has_run && overlaps(just_before) {
+            return Err("SCH-5: the previous job is unfinished");
+        }
+        let interval = schedule.interval;
+        let passed = (after.cursor / interval).saturating_sub(before.cursor / interval);
+        let ran = u64::from(has_run && job != Some(None));
+        if after.skipped + ran != before.skipped + passed {
+            return Err("SCH-4: a due time has neither run nor been counted");
+        }
+        if after.cursor <= before.cursor {
+            return Ok(());
+        }
+        if before.is_paused {
+            let is_resumed = !after.is_paused && !has_run && self.resumptions.contains(&call);
+            return is_resumed.then_some(()).ok_or("SCH-7: a paused schedule continues");
+        }
+        // The run is late by at least `min_late`, and by less than `max_late`.
+        let (min_late, max_late) = match (schedule.missed_runs, has_run) {
+            (MissedRuns::UpTo(runs), true) => {
+                let span = u64::from(runs) * interval;
+                (if passed > 1 { span - interval } else { 0 }, span)
+            }
+            (MissedRuns::Skip, true) => (0, interval.min(MAX_LATENESS + 1)),
+            (MissedRuns::Latest, true) => (0, interval),
+            (MissedRuns::Latest | MissedRuns::Skip, false) if overlaps(before.revision) => {
+                (0, interval)
+            }
+            (MissedRuns::Skip, false) => (MAX_LATENESS + 1, interval),
+            _ => return Err("SCH-4: a due time is lost"),
+        };
+        let times = after.cursor + min_late..after.cursor + max_late;
+        let mut readings = self.readings.range((before.revision, 0)..(after.revision, 0));
+        let is_due = after.cursor.is_multiple_of(interval);
+        (is_due && readings.any(|(_, time)| times.contains(time)))
+            .then_some(())
+            .ok_or("SCH-4: no clock has shown a time at which the policy leads to this step")
+    }
+}
+
+impl SimSchedule {
+    /// Returns the newest version of the record.
+    pub fn current(&self, model: &Model) -> Option<ScheduleVersion> {
+        ScheduleVersion::of(model.last(&self.key(), model.revision())?)
+    }
+
+    fn key(&self) -> Vec<u8> {
+        [SCOPE.as_bytes(), b"\xffquorate/schedule/", self.name.as_bytes(), b"/"].concat()
+    }
+}
+
+impl ScheduleVersion {
+    fn of(change: &Change) -> Option<Self> {
+        let info = decode_schedule(change.kv.as_ref()?.value.clone())?;
+        let cursor = millis(info.cursor?.duration_since(UNIX_EPOCH).ok()?);
+        let (is_paused, runs, skipped) = (info.is_paused, info.runs, info.skipped);
+        Some(Self {
+            revision: change.at.0,
+            cursor,
+            is_paused,
+            last_job: info.last_job,
+            runs,
+            skipped,
+        })
+    }
+}
+
+pub fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).expect("the times of a run are in this century")
+}
+
+fn job_key(part: &str, id: &str) -> Vec<u8> {
+    [SCOPE.as_bytes(), b"\xffquorate/queue/", format!("{QUEUE}/{part}/{id}").as_bytes()].concat()
+}

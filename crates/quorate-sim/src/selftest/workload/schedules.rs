@@ -1,0 +1,222 @@
+//! Runners of schedules whose wall clocks differ and jump, and an operator.
+//!
+//! Each runner uses a random member or client for a while, and is then dropped at any step. The
+//! operator pauses, resumes, triggers, resets and changes the schedules, and cancels their jobs.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use super::endpoints::Endpoints;
+use super::waker::with_timeout;
+use crate::check::schedules::{QUEUE, SCOPE, SimSchedule, millis};
+use crate::failure::Failure;
+use crate::rng::SimRng;
+use crate::selftest::holder_checks::HolderChecks;
+use quorate::schedule::{MissedRuns, Schedule};
+use quorate::{Result, Store};
+
+/// The wall time at which a run begins, since the Unix epoch.
+const START: Duration = Duration::from_secs(1_800_000_000);
+
+/// The greatest error of a wall clock.
+const MAX_SKEW: Duration = Duration::from_secs(300);
+
+/// The timeout of the calls of the operator.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The longest time that a runner holds back, sleeps, and pauses after a failure.
+const MAX_RUNNER_DELAY: Duration = Duration::from_secs(7);
+
+/// What the tasks that use schedules share.
+#[derive(Clone)]
+pub(crate) struct ScheduleWorkload {
+    endpoints: Endpoints,
+    checks: HolderChecks,
+}
+
+impl ScheduleWorkload {
+    pub(crate) fn new(endpoints: &Endpoints, checks: &HolderChecks) -> Self {
+        Self { endpoints: endpoints.clone(), checks: checks.clone() }
+    }
+
+    /// Starts tasks that end at the time `until`. Half of the runs have none.
+    pub(crate) fn start(&self, until: Duration) {
+        let cluster = &self.endpoints.cluster;
+        let mut rng = SimRng::for_component(cluster.seed(), "schedules");
+        if rng.chance(500_000) {
+            return;
+        }
+        let schedules = (0..=rng.below(3)).map(|number| draw_schedule(&mut rng, number)).collect();
+        self.checks.record(|it| it.schedules.schedules = schedules);
+        // A clock that is far ahead silences the others, so most runs have none.
+        let skew = *rng.pick(&[MAX_SKEW / 10_000, MAX_SKEW / 200, MAX_SKEW]).expect("not empty");
+        for _ in 0..2 + rng.below(3) {
+            cluster.spawn(self.clone().run(rng.fork(), skew, until));
+        }
+        cluster.spawn(self.clone().operate(rng, skew, until));
+    }
+
+    async fn run(self, mut rng: SimRng, skew: Duration, until: Duration) {
+        let clock = self.endpoints.cluster.clock();
+        while clock.now() < until {
+            let life = rng.duration(until / 20, until / 2).min(until - clock.now());
+            if let Some(endpoint) = self.endpoints.draw(&mut rng) {
+                let jump_at = clock.now() + rng.duration(Duration::ZERO, life);
+                let (starts, clock) = ([(); 2].map(|()| draw_start(&mut rng, skew)), clock.clone());
+                let store = endpoint.store.scoped(SCOPE);
+                let time = move || starts[usize::from(clock.now() >= jump_at)] + clock.now();
+                self.run_once(&store, time, life).await;
+            }
+            clock.sleep(rng.duration(Duration::from_millis(1), until / 10)).await;
+        }
+    }
+
+    /// Runs the schedules for the time `life`, or until the process of `store` ends.
+    async fn run_once(
+        &self,
+        store: &Store,
+        time: impl Fn() -> Duration + Send + Sync + 'static,
+        life: Duration,
+    ) {
+        let (cluster, checks) = (&self.endpoints.cluster, self.checks.clone());
+        let schedules = store.schedules().with_clock(move || {
+            let (newest, time) = (checks.newest(), time());
+            checks.record(|it| it.schedules.record_reading(newest, millis(time)));
+            UNIX_EPOCH + time
+        });
+        let runner = schedules.run(self.schedules().iter().map(|it| define(it, store, None)));
+        match with_timeout(&cluster.clock(), life, runner).await {
+            Some(Err(error)) if error.is_closed() || error.is_halted() => {}
+            Some(result) => cluster.fail(format!("SCH-10: a runner has ended: {result:?}")),
+            None => {}
+        }
+    }
+
+    async fn operate(self, mut rng: SimRng, skew: Duration, until: Duration) {
+        let (clock, all) = (self.endpoints.cluster.clock(), self.schedules());
+        while clock.now() < until {
+            clock.sleep(rng.duration(Duration::from_millis(1), until / 30)).await;
+            let Some(endpoint) = self.endpoints.draw(&mut rng) else { continue };
+            let (store, time) =
+                (endpoint.store.scoped(SCOPE), draw_start(&mut rng, skew) + clock.now());
+            let schedule = rng.pick(&all).expect("the run has a schedule");
+            let call = self.call(draw_call(&mut rng), &store, schedule, time);
+            // Any call can fail. The checker judges its effect.
+            drop(with_timeout(&clock, TIMEOUT, call).await);
+        }
+    }
+
+    async fn call(
+        &self,
+        call: ScheduleCall,
+        store: &Store,
+        schedule: &SimSchedule,
+        time: Duration,
+    ) -> Result<()> {
+        let (name, recorded) = (&schedule.name, (schedule.name.clone(), millis(time)));
+        let schedules = store.schedules().with_clock(move || UNIX_EPOCH + time);
+        match call {
+            ScheduleCall::Pause => schedules.pause(name).await,
+            ScheduleCall::Resume => {
+                self.checks.record(|it| it.schedules.resumptions.insert(recorded));
+                schedules.resume(name).await
+            }
+            ScheduleCall::Reset => {
+                self.checks.record(|it| it.schedules.resets.insert(recorded));
+                schedules.reset(name).await
+            }
+            ScheduleCall::Trigger => schedules.trigger(name).await.map(drop),
+            ScheduleCall::Declare { max_len } => {
+                schedules.declare(define(schedule, store, max_len)).await.map(drop)
+            }
+            ScheduleCall::CancelJob => {
+                match schedules.get(name).await?.and_then(|it| it.last_job) {
+                    Some(id) => store.queue(QUEUE).cancel(id).await.map(drop),
+                    None => Ok(()),
+                }
+            }
+        }
+    }
+
+    /// Checks that every schedule runs again after the faults, however its cursor was left.
+    pub(crate) fn check_progress(&self) -> Result<(), Failure> {
+        let (cluster, all) = (&self.endpoints.cluster, self.schedules());
+        let mut rng = SimRng::for_component(cluster.seed(), "schedules after the faults");
+        let endpoint =
+            all.first().and_then(|_| (0..100).find_map(|_| self.endpoints.draw(&mut rng)));
+        let Some(endpoint) = endpoint else { return Ok(()) };
+        let (workload, store) = (self.clone(), endpoint.store.scoped(SCOPE));
+        let result = cluster.block_on(async move {
+            for schedule in &all {
+                let declare = ScheduleCall::Declare { max_len: None };
+                for call in [declare, ScheduleCall::Resume, ScheduleCall::Reset] {
+                    workload.call(call, &store, schedule, START).await?;
+                }
+            }
+            store.queue(QUEUE).clear().await?;
+            let cursors = || workload.cursors();
+            let (before, time) = (cursors(), START + MAX_SKEW);
+            workload.run_once(&store, move || time, MAX_RUNNER_DELAY).await;
+            let after = cursors();
+            Result::<_>::Ok(before.iter().zip(&after).any(|(old, new)| new <= old).then_some(after))
+        })?;
+        if !matches!(result, Ok(None)) {
+            cluster.fail(format!("SCH-10: a schedule does not run after the faults: {result:?}"));
+        }
+        cluster.failure().map_or(Ok(()), Err)
+    }
+
+    fn cursors(&self) -> Vec<Option<u64>> {
+        self.checks.check(|records, model| {
+            let all = records.schedules.schedules.iter();
+            Ok(all.map(|schedule| schedule.current(model).map(|it| it.cursor)).collect())
+        })
+    }
+
+    fn schedules(&self) -> Vec<SimSchedule> {
+        self.checks.record(|it| it.schedules.schedules.clone())
+    }
+}
+
+/// A call of the operator.
+#[derive(Clone, Copy)]
+enum ScheduleCall {
+    Pause,
+    Resume,
+    Reset,
+    Trigger,
+    Declare { max_len: Option<u64> },
+    CancelJob,
+}
+
+fn draw_call(rng: &mut SimRng) -> ScheduleCall {
+    match rng.below(12) {
+        0 => ScheduleCall::Pause,
+        1..=3 => ScheduleCall::Resume,
+        4 => ScheduleCall::Reset,
+        5 => ScheduleCall::Trigger,
+        6 => ScheduleCall::Declare { max_len: Some(rng.below(20)) },
+        _ => ScheduleCall::CancelJob,
+    }
+}
+
+fn draw_schedule(rng: &mut SimRng, number: u64) -> SimSchedule {
+    let policies = [MissedRuns::Latest, MissedRuns::UpTo(1), MissedRuns::UpTo(4), MissedRuns::Skip];
+    SimSchedule {
+        name: format!("n{number}"),
+        interval: if rng.chance(200_000) { 100_000 } else { 100 + rng.below(900) },
+        missed_runs: *rng.pick(&policies).expect("not empty"),
+        allows_overlap: rng.chance(500_000),
+    }
+}
+
+/// Draws the time that a wall clock would have shown at the beginning of the run.
+fn draw_start(rng: &mut SimRng, skew: Duration) -> Duration {
+    rng.duration(START - skew, START + skew)
+}
+
+fn define(schedule: &SimSchedule, store: &Store, max_len: Option<u64>) -> Schedule {
+    let job = store.queue(QUEUE).enqueue("scheduled").max_len(max_len.unwrap_or(u64::MAX));
+    let defined = Schedule::every(&schedule.name, Duration::from_millis(schedule.interval), job);
+    let defined = defined.missed_runs(schedule.missed_runs);
+    if schedule.allows_overlap { defined.allow_overlap() } else { defined }
+}

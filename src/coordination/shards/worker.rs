@@ -217,7 +217,7 @@ impl ShardWorker {
     }
 
     /// Returns for each shard whether this worker should own it. Fails if it is not registered.
-    fn own_assignment(&mut self, owners: &[Option<(LeaseId, Revision)>]) -> Result<Vec<bool>> {
+    fn own_assignment(&self, owners: &[Option<(LeaseId, Revision)>]) -> Result<Vec<bool>> {
         let Some(registration) = &self.registration else { return Ok(vec![false; owners.len()]) };
         let entry = registration.entry();
         if !self.mirror.get(&entry.key).is_some_and(|kv| entry.matches(kv)) {

@@ -17,8 +17,8 @@ use crate::ids::Revision;
 /// The ownership of a [`Lock`](crate::lock::Lock), of an [`RwLock`](crate::lock::RwLock), or of a
 /// permit of a [`Semaphore`](crate::lock::Semaphore).
 ///
-/// A [`Leadership`](crate::election::Leadership), a [`BarrierGuard`](crate::barrier::BarrierGuard)
-/// and a [`ClaimedItem`](crate::queue::ClaimedItem) have the same methods.
+/// A [`Leadership`](crate::election::Leadership), a [`BarrierGuard`](crate::barrier::BarrierGuard),
+/// a [`Job`](crate::queue::Job) and a [`Shard`](crate::shards::Shard) offer the same checks.
 ///
 /// No conflicting holder exists before [`valid_until`](Self::valid_until). That time advances while
 /// the session is renewed. Check it, or [`is_lost`](Self::is_lost), before every step that requires

@@ -380,7 +380,7 @@ pub mod tests {
         let mut cx = context();
         let mut announce = |boot, address: &str| {
             let (id, boot, address) = (cx.identity.node, BootId::new(boot), address.to_owned());
-            let own = Member { id, boot, address, ..Member::default() };
+            let own = Member { id, address, boot, ..Member::default() };
             cx.update_peers(&Membership::new([own]));
             cx.own_address().to_owned()
         };

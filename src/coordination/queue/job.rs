@@ -41,7 +41,7 @@ use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let worker = store.queue("orders").work(async |job| {
-///     let Ok(order) = job.value_str() else { return job.reject("the order is no text").await };
+///     let Ok(order) = job.value_str() else { return job.reject("the order is not text").await };
 ///     // The put and the ack commit together, so the put takes effect exactly once.
 ///     job.ack().then(store.put(format!("shipped/{}", job.id()), order)).await?;
 ///     Ok(())

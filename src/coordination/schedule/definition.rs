@@ -68,7 +68,7 @@ pub enum MissedRuns {
     /// A run that would [overlap](Schedule::allow_overlap) is not skipped. It waits for the
     /// previous job, as long as it is among the latest ones.
     UpTo(u16),
-    /// The latest due time runs only if it is at most a minute ago.
+    /// The latest due time runs only if it is at most a minute old.
     Skip,
 }
 
@@ -82,7 +82,9 @@ impl Schedule {
         let millis = u64::try_from(interval.as_millis()).ok();
         let millis = millis.filter(|millis| Duration::from_millis(*millis) == interval);
         let timing = millis.map(Timing::Every).ok_or_else(|| {
-            Error::invalid(format!("the interval {interval:?} is no whole number of milliseconds"))
+            Error::invalid(format!(
+                "the interval {interval:?} is not a whole number of milliseconds"
+            ))
         });
         Self::new(name.into(), timing, job)
     }

@@ -51,7 +51,7 @@ pub struct ScheduleInfo {
     pub skipped: u64,
     /// Why this build cannot run the schedule, for example because it lacks the feature `cron`.
     ///
-    /// `next_due` is then `None`. If the record is unreadable, only `name` is set besides.
+    /// `next_due` is then `None`. If the record is unreadable, only `name` and `error` are set.
     pub error: Option<String>,
 }
 

@@ -98,7 +98,8 @@ impl Schedules {
     ///
     /// The first due time of a new schedule is the next one after now. A changed schedule stays
     /// paused if it was, and keeps its counts. It also keeps its overdue runs, unless its interval,
-    /// pattern or zone has changed. A record that this build cannot read is replaced.
+    /// pattern or zone has changed. The previous job prevents an overlap only if the queue stays
+    /// the same. A record that this build cannot read is replaced.
     ///
     /// At the start of a service, pass the schedules to [`run`](Self::run), which outlasts outages.
     ///
@@ -109,7 +110,7 @@ impl Schedules {
         let (checked, clock) = (schedule.check(&self.store), self.clock.clone());
         Call::new(&self.store, async move |context| {
             let (name, definition) = checked?;
-            declare(&context, &clock, &name, &definition).await
+            declare(&context, &clock, &name, &definition, UnreadableRecord::Replace).await
         })
     }
 
@@ -138,13 +139,18 @@ impl Schedules {
     /// Moves a cursor that is [in the future](ScheduleInfo::is_ahead) back to now.
     ///
     /// Correct the wrong clock first. The due times for which it has enqueued jobs too early run
-    /// again. The call has no effect on a cursor in the past.
+    /// again, unless such a job still exists. The call has no effect on any other cursor, so a
+    /// caller whose clock is a little behind cannot repeat a run.
     ///
     /// # Errors
     ///
     /// The errors of [`Schedules`].
     pub fn reset(&self, name: impl Into<String>) -> Call<()> {
-        self.change(name.into(), |record, now| record.cursor = record.cursor.min(now))
+        self.change(name.into(), |record, now| {
+            if record.is_ahead(now) {
+                record.cursor = now;
+            }
+        })
     }
 
     /// Enqueues an additional job now, also while the schedule is paused. Returns its id.
@@ -240,20 +246,30 @@ impl fmt::Debug for Schedules {
     }
 }
 
+/// What a declaration does with a record that this build cannot read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnreadableRecord {
+    Replace,
+    /// An old process that restarts during an upgrade must not erase the cursor of a newer one.
+    Keep,
+}
+
 /// Stores a definition. Returns whether that has changed anything.
 async fn declare(
     context: &CallContext,
     clock: &WallClock,
     name: &str,
     definition: &ScheduleDefinition,
+    unreadable: UnreadableRecord,
 ) -> Result<bool> {
     loop {
         let found = context.run(context.store.get(record_key(name)?)).await?.kv;
         let revision = found.as_ref().map(KeyValue::mod_revision).unwrap_or_default();
-        let record = match found.and_then(|kv| ScheduleRecord::decode(&kv).ok()) {
-            Some(record) if record.definition == *definition => return Ok(false),
-            Some(record) => record.redefined(definition.clone(), clock.now()),
-            None => ScheduleRecord::new(definition.clone(), clock.now()),
+        let record = match found.map(|kv| ScheduleRecord::decode(&kv)) {
+            Some(Ok(record)) if record.definition == *definition => return Ok(false),
+            Some(Ok(record)) => record.redefined(definition.clone(), clock.now()),
+            Some(Err(_)) if unreadable == UnreadableRecord::Keep => return Ok(false),
+            Some(Err(_)) | None => ScheduleRecord::new(definition.clone(), clock.now()),
         };
         if record.write(context, name, revision, None).await?.is_some() {
             return Ok(true);

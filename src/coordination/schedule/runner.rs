@@ -13,7 +13,7 @@ use futures_util::future::{join_all, try_join};
 use super::record::{ScheduleDefinition, ScheduleRecord, job_id};
 use super::timetable::Timetable;
 use super::wall_clock::WallClock;
-use super::{Schedules, all_records, declare, name_of};
+use super::{Schedules, UnreadableRecord, all_records, declare, name_of};
 use crate::api::call::{CallContext, polled_after_completion, wait_for_timer};
 use crate::api::{KeyValue, Store, WatchBatch, run_fenced};
 use crate::codec::checksum;
@@ -38,6 +38,7 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 /// any time.
 ///
 /// The runner first [declares](Schedules::declare) the schedules that it was given, each one once.
+/// It does not replace a record that it cannot read, which a newer release may have written.
 /// It repeats every request that fails with a [transient](Error::is_transient) error, even if the
 /// cluster has no majority for hours. A schedule that cannot run, for example because its queue is
 /// full, is logged at the level `warn` and tried again. It holds up no other schedule.
@@ -134,7 +135,9 @@ async fn declare_all(
 ) -> Result<()> {
     let mut retries = RunnerRetries::default();
     for (name, definition) in given {
-        while let Err(error) = declare(context, clock, &name, &definition).await {
+        while let Err(error) =
+            declare(context, clock, &name, &definition, UnreadableRecord::Keep).await
+        {
             retries.pause(&context.store, error, Duration::ZERO).await?;
         }
     }
@@ -259,7 +262,7 @@ impl WatchedSchedule {
         let (record, timetable) = match &self.parsed {
             Ok(parsed) => parsed,
             Err(error) => {
-                report(&self.log, now, &self.name, error);
+                self.report(now, error);
                 return Duration::MAX;
             }
         };
@@ -286,7 +289,13 @@ impl WatchedSchedule {
         let (result, store) = (self.try_run(runner).await, &runner.context.store);
         self.not_before = Some(store.now().after(self.backoff.next_pause(Duration::ZERO)));
         if let Err(error) = result {
-            report(&self.log, store.now(), &self.name, &error);
+            self.report(store.now(), &error);
+        }
+    }
+
+    fn report(&self, now: Instant, error: &Error) {
+        if self.log.allows(now) {
+            tracing::warn!(schedule = %self.name, %error, "a schedule cannot run");
         }
     }
 
@@ -323,11 +332,5 @@ impl RunnerRetries {
             tracing::warn!(%error, "a runner of schedules continues after an error");
         }
         wait_for_timer(store, self.backoff.next_pause(ran_for)).await
-    }
-}
-
-fn report(log: &LogLimit, now: Instant, schedule: &str, error: &Error) {
-    if log.allows(now) {
-        tracing::warn!(%schedule, %error, "a schedule cannot run");
     }
 }

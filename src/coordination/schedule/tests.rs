@@ -254,6 +254,10 @@ fn a_clock_that_steps_back_repeats_nothing_until_a_reset() {
         bench.run_at(time, &mut runner);
         assert_eq!((bench.info("a").runs, bench.info("a").is_ahead), (1, is_ahead));
     }
+    *bench.time.lock() = 20 * HOUR - 1;
+    let before = bench.node.revision();
+    bench.schedules.reset("a").wait().unwrap();
+    assert_eq!(bench.node.revision(), before, "a clock that is a little behind repeats no run");
     *bench.time.lock() = 12 * HOUR;
     bench.schedules.pause("a").wait().unwrap();
     bench.schedules.resume("a").wait().unwrap();
@@ -350,7 +354,7 @@ fn a_full_queue_and_bad_records_hold_up_no_other_schedule() {
     bench.store_timing("mars", Timing::Cron { pattern: "* * * * *".into(), zone: "Mars".into() });
     let blocker = bench.job().wait().unwrap().id;
     let full = Schedule::every("full", Duration::from_millis(HOUR), bench.job().max_len(1));
-    let mut runner = bench.start([full, bench.hourly("good")]);
+    let mut runner = bench.start([full, bench.hourly("garbage"), bench.hourly("good")]);
     bench.run_at(11 * HOUR, &mut runner);
     assert_eq!((bench.counts("full"), bench.counts("good")), ((0, 0), (1, 0)));
     let all = bench.schedules.list().wait().unwrap();

@@ -2,8 +2,8 @@
 
 /// Returns the worker that should own each shard. Workers are numbered from 0.
 ///
-/// `owners` has the current owner of each shard, or `None` if that is no worker. The counts of the
-/// result differ by at most one, and as few shards change their owner as that allows.
+/// `owners` has the current owner of each shard, or `None` if the owner is not a registered worker.
+/// The counts of the result differ by at most one, and as few shards move as that allows.
 ///
 /// Releasing a shard that must move, or claiming an assigned one, does not change the result. So
 /// the workers agree throughout a rebalance, although each sees another stage of it.

@@ -139,8 +139,8 @@ impl Shards {
     /// The work of all shards runs in the task of the loop, so it must not block. It can pass its
     /// [`Shard`] to a task or a thread, and wait for that.
     ///
-    /// Each worker needs its own name. A newer worker with the same name takes over all shards of
-    /// the older one. So a worker that restarts moves no shard of the others.
+    /// Each worker needs its own name. A newer worker with the same name replaces the older one in
+    /// the assignment. So the other workers keep their shards when a worker restarts.
     ///
     /// The loop ends only after a [stop](RoleLoop::until), with the errors of [`Shards`], or with
     /// those of a [`RoleLoop`] that are not errors of the work.

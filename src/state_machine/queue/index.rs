@@ -8,15 +8,18 @@ use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
 use crate::ids::LeaseId;
 use crate::mvcc::KeyValue;
 
+/// Ids or keys, in the order of a `K`.
+type SortedBy<K> = BTreeSet<(K, Box<[u8]>)>;
+
 /// See the module documentation. Each entry has one live key, so the quota bounds the index too.
 #[derive(Debug, Default)]
 pub struct JobIndex {
     /// The ids of the ready jobs of each queue. No set is empty.
-    ready: BTreeMap<Bytes, BTreeSet<(JobOrder, Box<[u8]>)>>,
+    ready: BTreeMap<Bytes, SortedBy<JobOrder>>,
     /// The keys of the records that have a deadline.
-    deadlines: BTreeSet<(u64, Box<[u8]>)>,
+    deadlines: SortedBy<u64>,
     /// The keys of the claims by their leases and tags.
-    claims: BTreeSet<((LeaseId, u32), Box<[u8]>)>,
+    claims: SortedBy<(LeaseId, u32)>,
     /// The number of jobs that have become ready since [`take_arrivals`](Self::take_arrivals), for
     /// the queues in `ready`. It is local to this member, and affects no command.
     arrivals: BTreeMap<Bytes, usize>,

@@ -41,7 +41,7 @@ fn the_result_of_the_work_ends_the_claim() {
     assert_eq!(reasons, ["cannot send: no route", "panicked: out of paper"]);
 }
 
-/// JOB-8: RabbitMQ's prefetch let a bad job use up the attempts of those fetched with it.
+/// JOB-8: the prefetch of `RabbitMQ` let a bad job use up the attempts of those fetched with it.
 #[test]
 fn a_worker_claims_only_what_it_starts_and_drops_work_after_its_time_limit() {
     let (node, queue, _session) = open_queue();

@@ -62,9 +62,9 @@ fn write_before_the_snapshot(store: &Store) {
 }
 
 /// Adds a job in each state. The claim has `lease`.
+#[expect(clippy::mem_forget, reason = "dropping the job would end its claim")]
 fn fill_queue(store: &Store, name: &str, lease: LeaseId) {
     let session = store.session(TTL).lease(lease).wait().unwrap();
-    #[expect(clippy::mem_forget, reason = "dropping the job would end its claim")]
     std::mem::forget(add_job_in_each_state(&store.queue(name), &session));
     session.orphan();
 }

@@ -24,6 +24,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("tools/load/src/clients/servers.rs", "it waits for a leader before the measurement"),
     ("tools/load/src/cluster.rs", "it waits for a leader before the measurement"),
     ("tools/load/src/failover.rs", "it waits between two failovers"),
+    ("tools/load/src/jobs.rs", "it measures an idle cluster"),
     ("tools/load/src/leases.rs", "it measures idle sessions"),
     ("tools/load/src/members.rs", "it measures puts for a fixed time around a change"),
     ("tools/load/src/pacer.rs", "it sends writes at a fixed rate"),

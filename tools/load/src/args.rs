@@ -14,11 +14,11 @@ const WORKLOADS: &str = "\
 Workloads:
   put get-lin get-ser get-under-writes range count txn-cas delete load disk
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
-  lease lease-expiry idle-sessions mutex failover
+  lease lease-expiry idle-sessions mutex jobs idle-jobs failover
   join member-changes (with --members 3) resize (with --members 1)
   rest soak (not together with others)
   noisy (with --features tcp)
-  with --via clients: put get-lin mutex idle-clients";
+  with --via clients: put get-lin mutex jobs idle-clients";
 
 /// Measures clusters under load, and prints a line of JSON for each measurement.
 #[derive(Clone, Debug, Parser)]
@@ -62,10 +62,11 @@ pub(crate) struct LoadOptions {
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     #[arg(default_value_if("workloads", "soak", "1000000"))]
     pub(crate) keys: u64,
-    /// The length of a measurement. The default is 2 for rest, 60 for noisy, and 1200 for soak
+    /// The length of a measurement. The default is 2 for rest, 60 for noisy and idle-jobs, and 1200
+    /// for soak
     #[arg(long = "seconds", value_name = "SECONDS", default_value = "10", value_parser = seconds)]
     #[arg(default_value_ifs([("workloads", "rest", "2"), ("workloads", "soak", "1200")]))]
-    #[arg(default_value_if("workloads", "noisy", "60"))]
+    #[arg(default_value_ifs([("workloads", "noisy", "60"), ("workloads", "idle-jobs", "60")]))]
     pub(crate) span: Duration,
     /// The length of the warm-up. For rest, the default is 0.3
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
@@ -83,6 +84,18 @@ pub(crate) struct LoadOptions {
     /// The number of leases that expire together (lease-expiry), or of sessions (idle-sessions)
     #[arg(long, default_value_t = 10_000)]
     pub(crate) leases: u64,
+    /// The number of jobs that stay claimed in the workloads `jobs` and `idle-jobs`
+    #[arg(long, default_value_t = 0)]
+    pub(crate) claimed: u64,
+    /// The number of jobs that stay delayed in these workloads
+    #[arg(long, default_value_t = 0)]
+    pub(crate) delayed: u64,
+    /// The number of dead letters in these workloads
+    #[arg(long, default_value_t = 0)]
+    pub(crate) dead: u64,
+    /// The number of schedules in the workload `idle-jobs`, each of which is due once a day
+    #[arg(long, default_value_t = 0)]
+    pub(crate) schedules: u64,
     /// The number of leader failures in the workload `failover`
     #[arg(long, default_value_t = 10)]
     pub(crate) failovers: u64,
@@ -118,6 +131,9 @@ pub(crate) struct LoadOptions {
     /// The program that was built from tools/load/etcd-client
     #[arg(long, requires = "etcd")]
     pub(crate) etcd_client: Option<PathBuf>,
+    /// The program redis-server, against which the workload `jobs` also runs. Requires --via clients
+    #[arg(long)]
+    pub(crate) redis: Option<PathBuf>,
     /// The number of log entries between two snapshots [default: the library's default]
     #[arg(long)]
     pub(crate) snapshot_count: Option<u64>,
@@ -243,8 +259,11 @@ impl LoadOptions {
         {
             return Err("--via clients has its own network and callers");
         }
-        if !has_clients && self.etcd.is_some() {
-            return Err("--etcd requires --via clients");
+        if !has_clients && (self.etcd.is_some() || self.redis.is_some()) {
+            return Err("--etcd and --redis require --via clients");
+        }
+        if has_clients && [self.claimed, self.delayed, self.dead] != [0; 3] {
+            return Err("--via clients supports none of --claimed, --delayed and --dead");
         }
         if !self.rest.is_zero() && self.callers != CallerKind::Threads {
             return Err("--rest-ms requires --callers threads");

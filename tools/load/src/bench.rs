@@ -86,6 +86,8 @@ impl Bench {
             "lease-expiry" => self.expiry(),
             "idle-sessions" => self.idle_sessions(),
             "mutex" => self.mutexes(),
+            "jobs" => self.jobs(),
+            "idle-jobs" => self.idle_jobs(),
             "failover" => self.failovers(),
             "soak" => self.soak(),
             "join" => self.joins(),

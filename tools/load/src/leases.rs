@@ -134,7 +134,7 @@ impl Bench {
         }
     }
 
-    fn store(&self) -> BoxResult<Store> {
+    pub(crate) fn store(&self) -> BoxResult<Store> {
         let stores = self.cluster.stores()?;
         stores.into_iter().next().ok_or_else(|| "there is no member".into())
     }

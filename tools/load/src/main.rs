@@ -39,7 +39,8 @@
 //! With `--network processes`, this process contains the leader and the callers, and each follower
 //! has its own process. The CPU time includes the followers; the memory and the syncs do not.
 //! `--via clients` has its own workloads, which `clients/mod.rs` describes. `rest.rs` and `soak.rs`
-//! describe the workloads that measure memory and disk use. `clients/noisy.rs` describes `noisy`.
+//! describe the workloads that measure memory and disk use. `clients/noisy.rs` describes `noisy`,
+//! and `jobs.rs` describes `jobs` and `idle-jobs`.
 
 #![expect(
     clippy::disallowed_methods,
@@ -60,6 +61,7 @@ mod compare_and_set;
 mod disk;
 mod failover;
 mod histogram;
+mod jobs;
 mod leases;
 mod locks;
 mod log_time;
@@ -123,6 +125,10 @@ fn run_with(options: &LoadOptions) -> BoxResult<()> {
             #[cfg(feature = "tcp")]
             clients::CLIENT_WORKLOAD => {
                 clients::generator::run::<quorate::Store>().map_err(|error| error as BoxError)?;
+            }
+            #[cfg(feature = "tcp")]
+            clients::WORKER_WORKLOAD => {
+                clients::run_workers().map_err(|error| error as BoxError)?;
             }
             #[cfg(feature = "tcp")]
             clients::OFFENDER_WORKLOAD => clients::run_offenders()?,

@@ -3,6 +3,7 @@
 //!
 //! The process reads a line of JSON with its task, and prints a line of JSON with each result.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -74,55 +75,40 @@ pub(crate) trait LoadClient: Clone + Send + Sync + 'static {
 /// The input of the process.
 struct ClientTask<C: LoadClient> {
     input: Value,
-    addresses: Vec<String>,
-    tls: C::Tls,
+    client: PhantomData<C>,
 }
 
 /// Runs the task in the first line of the input, and then waits for the end of the input.
 pub(crate) fn run<C: LoadClient>() -> ClientResult<()> {
+    run_task(async |input| {
+        let task = ClientTask::<C> { input, client: PhantomData };
+        match task.input["workload"].as_str().unwrap_or_default() {
+            "fill" => task.fill().await,
+            "put" => task.puts().await,
+            "get-lin" => task.gets().await,
+            "mutex" => task.hand_overs().await,
+            "idle-clients" => task.idle_clients().await,
+            other => Err(format!("unknown workload {other}").into()),
+        }
+    })
+}
+
+/// Like [`run`], with a function that runs the task and returns its result.
+pub(crate) fn run_task(run: impl AsyncFnOnce(Value) -> ClientResult<Value>) -> ClientResult<()> {
     let input: Value = serde_json::from_str(&read_line()?)?;
-    let files: [String; 3] = serde_json::from_value(input["tls"].clone())?;
-    let tls = C::read_tls(files.each_ref().map(String::as_str))?;
-    let addresses = serde_json::from_value(input["addresses"].clone())?;
-    let task = ClientTask::<C> { input, addresses, tls };
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(2).enable_all().build()?.block_on(async {
-        let result = match task.input["workload"].as_str().unwrap_or_default() {
-            "fill" => task.fill().await?,
-            "put" => task.puts().await?,
-            "get-lin" => task.gets().await?,
-            "mutex" => task.hand_overs().await?,
-            "idle-clients" => task.idle_clients().await?,
-            other => return Err(format!("unknown workload {other}").into()),
-        };
-        println!("{result}");
+        println!("{}", run(input).await?);
         read_line().map(drop)
     })
 }
 
 impl<C: LoadClient> ClientTask<C> {
-    fn number(&self, name: &str) -> ClientResult<u64> {
-        Ok(self.input[name].as_u64().ok_or_else(|| format!("the task has no {name}"))?)
-    }
-
-    fn value(&self) -> ClientResult<Vec<u8>> {
-        let length = usize::try_from(self.number("value_bytes")?)?;
-        Ok(std::iter::repeat_with(|| fastrand::u8(..)).take(length).collect())
-    }
-
-    /// Returns a client for each caller. The connections go to the members in turn.
-    async fn connect(&self, callers: u64) -> ClientResult<Vec<C>> {
-        let mut clients = Vec::new();
-        for address in self.addresses.iter().cycle().take(self.number("connections")?.try_into()?) {
-            clients.push(C::connect(std::slice::from_ref(address), self.tls.clone()).await?);
-        }
-        Ok(clients.iter().cycle().take(callers.try_into()?).cloned().collect())
-    }
-
     async fn fill(&self) -> ClientResult<Value> {
-        let (keys, mut fillers) = (self.number("keys")?, JoinSet::<ClientResult<()>>::new());
-        for (first, client) in (0..).zip(self.connect(FILLERS).await?) {
-            let value = self.value()?;
+        let (keys, mut fillers) =
+            (number(&self.input, "keys")?, JoinSet::<ClientResult<()>>::new());
+        for (first, client) in (0..).zip(connect::<C>(&self.input, FILLERS).await?) {
+            let value = random_value(&self.input)?;
             fillers.spawn(async move {
                 for at in (0..).map(|turn| first + turn * FILLERS).take_while(|at| *at < keys) {
                     client.put(key(at), value.clone()).await?;
@@ -135,9 +121,9 @@ impl<C: LoadClient> ClientTask<C> {
     }
 
     async fn puts(&self) -> ClientResult<Value> {
-        let (keys, value) = (self.number("keys")?, Arc::new(self.value()?));
-        let clients = self.connect(self.number("concurrency")?).await?;
-        self.measure(clients, move |client| {
+        let (keys, value) = (number(&self.input, "keys")?, Arc::new(random_value(&self.input)?));
+        let clients = connect::<C>(&self.input, number(&self.input, "concurrency")?).await?;
+        measure(&self.input, clients, move |client| {
             let value = value.to_vec();
             async move { client.put(key(fastrand::u64(..keys)), value).await }
         })
@@ -145,9 +131,9 @@ impl<C: LoadClient> ClientTask<C> {
     }
 
     async fn gets(&self) -> ClientResult<Value> {
-        let (keys, length) = (self.number("keys")?, self.value()?.len());
-        let clients = self.connect(self.number("concurrency")?).await?;
-        self.measure(clients, move |client| async move {
+        let (keys, length) = (number(&self.input, "keys")?, random_value(&self.input)?.len());
+        let clients = connect::<C>(&self.input, number(&self.input, "concurrency")?).await?;
+        measure(&self.input, clients, move |client| async move {
             let found = client.get(key(fastrand::u64(..keys))).await?;
             if found == Some(length) { Ok(()) } else { Err("wrong response".into()) }
         })
@@ -156,11 +142,11 @@ impl<C: LoadClient> ClientTask<C> {
 
     async fn hand_overs(&self) -> ClientResult<Value> {
         let mut holders = Vec::new();
-        for client in self.connect(self.number("concurrency")?).await? {
+        for client in connect::<C>(&self.input, number(&self.input, "concurrency")?).await? {
             holders.push((client.session(LOCK_TTL).await?, client));
         }
         let newest = Arc::new(AtomicU64::new(0));
-        self.measure(holders, move |holder| {
+        measure(&self.input, holders, move |holder| {
             let newest = Arc::clone(&newest);
             async move {
                 let ((session, client), mut is_newer) = (&*holder, false);
@@ -172,55 +158,16 @@ impl<C: LoadClient> ClientTask<C> {
         .await
     }
 
-    /// Repeats an operation in a closed loop for each caller. The first error ends the process.
-    async fn measure<S: Send + Sync + 'static, F: Future<Output = ClientResult<()>> + Send>(
-        &self,
-        callers: Vec<S>,
-        operation: impl Fn(Arc<S>) -> F + Clone + Send + 'static,
-    ) -> ClientResult<Value> {
-        let start = Instant::now() + Duration::from_millis(self.number("warm_ms")?);
-        let span = Duration::from_millis(self.number("span_ms")?);
-        let mut tasks = JoinSet::<ClientResult<_>>::new();
-        // These stay connected, and keep their sessions, until all callers have ended.
-        let callers: Vec<_> = callers.into_iter().map(Arc::new).collect();
-        for caller in &callers {
-            let (caller, operation) = (Arc::clone(caller), operation.clone());
-            tasks.spawn(async move {
-                let mut latencies = LatencyHistogram::new();
-                loop {
-                    let begun = Instant::now();
-                    operation(Arc::clone(&caller)).await?;
-                    match Instant::now() {
-                        ended if ended > start + span => return Ok(latencies),
-                        ended if ended > start => latencies.add(ended - begun),
-                        _ => {}
-                    }
-                }
-            });
-        }
-        let mut all = LatencyHistogram::new();
-        while let Some(latencies) = tasks.join_next().await {
-            all.merge(&latencies??);
-        }
-        Ok(json!({
-            "ops": all.total(),
-            "secs": span.as_secs_f64(),
-            "ops_per_s": all.total() as f64 / span.as_secs_f64(),
-            "p50_us": all.quantile_us(0.5),
-            "p99_us": all.quantile_us(0.99),
-            "max_us": all.max_us(),
-        }))
-    }
-
     /// Connects idle clients, and prints an empty result. The next line says that the member is
     /// dead. Each client then puts its key, and works again when it receives the event.
     async fn idle_clients(&self) -> ClientResult<Value> {
         let (mut clients, mut connecting) = (Vec::new(), JoinSet::<ClientResult<_>>::new());
-        for number in 0..self.number("connections")? {
+        let members = read_members::<C>(&self.input)?;
+        for number in 0..number(&self.input, "connections")? {
             if connecting.len() == CONNECTING_CLIENTS {
                 clients.extend(connecting.join_next().await.transpose()?.transpose()?);
             }
-            let (addresses, tls) = (self.addresses.clone(), self.tls.clone());
+            let (addresses, tls) = members.clone();
             connecting.spawn(async move {
                 let (client, key) = (C::connect(&addresses, tls).await?, format!("idle/{number}"));
                 let session = client.session(IDLE_TTL).await?;
@@ -267,6 +214,74 @@ impl<C: LoadClient> ClientTask<C> {
             "lost_sessions": lost,
         }))
     }
+}
+
+pub(crate) fn number(task: &Value, name: &str) -> ClientResult<u64> {
+    Ok(task[name].as_u64().ok_or_else(|| format!("the task has no {name}"))?)
+}
+
+pub(crate) fn random_value(task: &Value) -> ClientResult<Vec<u8>> {
+    let length = usize::try_from(number(task, "value_bytes")?)?;
+    Ok(std::iter::repeat_with(|| fastrand::u8(..)).take(length).collect())
+}
+
+/// Returns the addresses of the members, and the TLS settings for them.
+fn read_members<C: LoadClient>(task: &Value) -> ClientResult<(Vec<String>, C::Tls)> {
+    let files: [String; 3] = serde_json::from_value(task["tls"].clone())?;
+    let tls = C::read_tls(files.each_ref().map(String::as_str))?;
+    Ok((serde_json::from_value(task["addresses"].clone())?, tls))
+}
+
+/// Returns a client for each caller. The connections go to the members in turn.
+pub(crate) async fn connect<C: LoadClient>(task: &Value, callers: u64) -> ClientResult<Vec<C>> {
+    let ((addresses, tls), mut clients) = (read_members::<C>(task)?, Vec::new());
+    for address in addresses.iter().cycle().take(number(task, "connections")?.try_into()?) {
+        clients.push(C::connect(std::slice::from_ref(address), tls.clone()).await?);
+    }
+    Ok(clients.iter().cycle().take(callers.try_into()?).cloned().collect())
+}
+
+/// Repeats an operation in a closed loop for each caller. The first error ends the process.
+pub(crate) async fn measure<
+    S: Send + Sync + 'static,
+    F: Future<Output = ClientResult<()>> + Send,
+>(
+    task: &Value,
+    callers: Vec<S>,
+    operation: impl Fn(Arc<S>) -> F + Clone + Send + 'static,
+) -> ClientResult<Value> {
+    let start = Instant::now() + Duration::from_millis(number(task, "warm_ms")?);
+    let span = Duration::from_millis(number(task, "span_ms")?);
+    let mut tasks = JoinSet::<ClientResult<_>>::new();
+    // These stay connected, and keep their sessions, until all callers have ended.
+    let callers: Vec<_> = callers.into_iter().map(Arc::new).collect();
+    for caller in &callers {
+        let (caller, operation) = (Arc::clone(caller), operation.clone());
+        tasks.spawn(async move {
+            let mut latencies = LatencyHistogram::new();
+            loop {
+                let begun = Instant::now();
+                operation(Arc::clone(&caller)).await?;
+                match Instant::now() {
+                    ended if ended > start + span => return Ok(latencies),
+                    ended if ended > start => latencies.add(ended - begun),
+                    _ => {}
+                }
+            }
+        });
+    }
+    let mut all = LatencyHistogram::new();
+    while let Some(latencies) = tasks.join_next().await {
+        all.merge(&latencies??);
+    }
+    Ok(json!({
+        "ops": all.total(),
+        "secs": span.as_secs_f64(),
+        "ops_per_s": all.total() as f64 / span.as_secs_f64(),
+        "p50_us": all.quantile_us(0.5),
+        "p99_us": all.quantile_us(0.99),
+        "max_us": all.max_us(),
+    }))
 }
 
 /// Returns a key of 32 bytes.

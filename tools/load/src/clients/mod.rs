@@ -5,10 +5,12 @@
 //!
 //! - `put` and `get-lin`: the callers share `--connections` connections, to all members.
 //! - `mutex`: 16 callers hand one lock over. Each has its own connection.
+//! - `jobs`: the workers share the connections in the same way. `jobs.rs` describes it.
 //! - `idle-clients`: one member has all clients, each with a session and a watcher. This measures
 //!   the memory of that member, and the time until all clients work again after it is killed.
 
 pub(crate) mod generator;
+mod jobs;
 mod noisy;
 mod servers;
 mod store_client;
@@ -20,6 +22,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
+pub(crate) use self::jobs::{WORKER_WORKLOAD, run_workers};
 pub(crate) use self::noisy::{OFFENDER_WORKLOAD, run_offenders};
 use self::servers::ServerCluster;
 pub(crate) use self::servers::{MEMBER_WORKLOAD, run_member};
@@ -46,10 +49,12 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
         return noisy::measure(options);
     }
     let etcd = options.etcd.as_deref().zip(options.etcd_client.as_deref());
+    // etcd has no job queue.
+    let etcd = etcd.filter(|_| workload != "jobs");
     for etcd in [None].into_iter().chain(etcd.map(Some)) {
         let bench = ClientBench { options, etcd };
         match workload {
-            "put" | "get-lin" => {
+            "put" | "get-lin" | "jobs" => {
                 let callers = options.concurrency(&[64]).into_iter();
                 let loads = callers.flat_map(|callers| {
                     options.connections.iter().map(move |count| (callers, callers.min(*count)))
@@ -66,7 +71,8 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
             _ => return Err(format!("--via clients has no workload {workload}").into()),
         }
     }
-    Ok(())
+    let redis = options.redis.as_deref().filter(|_| workload == "jobs");
+    redis.map_or(Ok(()), |redis| jobs::measure_redis(options, redis))
 }
 
 impl ClientBench<'_> {
@@ -75,21 +81,14 @@ impl ClientBench<'_> {
         let mut cluster = ServerCluster::start(self.options, self.etcd.map(|it| it.0))?;
         cluster.leader()?;
         (0..self.options.members).try_for_each(|at| cluster.serve(at))?;
-        if workload != "mutex" {
+        if matches!(workload, "put" | "get-lin") {
             self.start_clients(&cluster, "fill", (0, self.options.members))?.receive()?;
         }
         for load in loads.into_iter().flat_map(|it| std::iter::repeat_n(it, self.options.repeat)) {
             let mut clients = self.start_clients(&cluster, workload, load)?;
-            let ids = cluster.members.iter().flatten().chain([&clients]).map(|it| it.child.id());
-            let ids: Vec<_> = ids.collect();
-            let (begun, before) = (Instant::now(), CpuTimes::read(&ids));
-            let result = clients.receive()?;
-            let (seconds, after) = (begun.elapsed().as_secs_f64(), CpuTimes::read(&ids));
-            let mut record = self.record(workload, load, &result);
-            let own = after.process - before.process;
-            record.set("own_cpu", own / seconds);
-            record.set("others_cpu", (after.busy - before.busy - own) / seconds);
-            record.print();
+            let servers: Vec<_> =
+                cluster.members.iter().flatten().map(|it| it.child.id()).collect();
+            self.record(workload, load, &receive_with_cpu(&mut clients, &servers)?).print();
         }
         Ok(())
     }
@@ -126,25 +125,32 @@ impl ClientBench<'_> {
         &self,
         cluster: &ServerCluster,
         workload: &str,
-        (callers, connections): (usize, usize),
+        load: (usize, usize),
     ) -> BoxResult<ChildProcess> {
         let mut command = match self.etcd {
             Some((_, program)) => Command::new(program),
+            None if workload == "jobs" => own_command(self.options, WORKER_WORKLOAD)?,
             None => own_command(self.options, CLIENT_WORKLOAD)?,
         };
+        let mut task = self.task(workload, load)?;
+        task["addresses"] = json!(cluster.client_addresses);
+        task["tls"] = json!(cluster.client_files());
         let mut process = ChildProcess::start(&mut command)?;
-        process.send(&json!({
+        process.send(&task)?;
+        Ok(process)
+    }
+
+    /// Returns the input of the process of the clients, without the servers.
+    fn task(&self, workload: &str, (callers, connections): (usize, usize)) -> BoxResult<Value> {
+        Ok(json!({
             "workload": workload,
-            "addresses": cluster.client_addresses,
-            "tls": cluster.client_files(),
             "concurrency": callers,
             "connections": connections,
             "keys": self.options.keys,
             "value_bytes": self.options.value_bytes,
             "warm_ms": u64::try_from(self.options.warm.as_millis())?,
             "span_ms": u64::try_from(self.options.span.as_millis())?,
-        }))?;
-        Ok(process)
+        }))
     }
 
     fn record(&self, workload: &str, load: (usize, usize), result: &Value) -> ResultRecord {
@@ -159,6 +165,22 @@ impl ClientBench<'_> {
         result.as_object().into_iter().flatten().for_each(|(a, b)| record.set(a, b.clone()));
         record
     }
+}
+
+/// Waits for the result of the clients, and adds the processor time that was used meanwhile.
+fn receive_with_cpu(clients: &mut ChildProcess, servers: &[u32]) -> BoxResult<Value> {
+    let all = [servers, &[clients.child.id()]].concat();
+    let read = || (CpuTimes::read(&all), CpuTimes::read(servers).process);
+    let (begun, (before, servers_before)) = (Instant::now(), read());
+    let mut result = clients.receive()?;
+    let (seconds, (after, servers_after)) = (begun.elapsed().as_secs_f64(), read());
+    let own = after.process - before.process;
+    let ops = result["ops_per_s"].as_f64().ok_or("the result has no rate")? * seconds;
+    result["own_cpu"] = json!(own / seconds);
+    result["others_cpu"] = json!((after.busy - before.busy - own) / seconds);
+    result["cpu_us_per_op"] = json!(own / ops * 1e6);
+    result["server_cpu_us_per_op"] = json!((servers_after - servers_before) / ops * 1e6);
+    Ok(result)
 }
 
 /// A process that reads and prints lines of JSON. Dropping it kills the process.
@@ -180,8 +202,11 @@ impl ChildProcess {
     }
 
     fn receive(&mut self) -> BoxResult<Value> {
-        let line = (&mut self.output).lines().next().ok_or("a child process has ended")??;
-        Ok(serde_json::from_str(&line)?)
+        Ok(serde_json::from_str(&self.receive_line()?)?)
+    }
+
+    fn receive_line(&mut self) -> BoxResult<String> {
+        Ok((&mut self.output).lines().next().ok_or("a child process has ended")??)
     }
 
     fn request(&mut self, line: &Value) -> BoxResult<Value> {

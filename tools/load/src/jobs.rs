@@ -1,0 +1,197 @@
+//! Measures job queues: each worker enqueues a job, claims one and acknowledges it, in a loop.
+//!
+//! The queue also has the jobs of `--claimed`, `--delayed` and `--dead`, which never change. An
+//! operation is one job, so `cpu_us_per_op` is the processor time of its three writes.
+//!
+//! `idle-jobs` has the same jobs and no load, and each member in this process runs the
+//! `--schedules`. It reports the entries that the log gains in a minute.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+use std::task::{Context, Poll};
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate::Session;
+use quorate::queue::{Job, Queue};
+use quorate::schedule::Schedule;
+use tokio::sync::oneshot;
+
+use crate::BoxResult;
+use crate::bench::Bench;
+use crate::callers::{FILLERS, LoadCall, LoadCaller, LoadWorkload, NO_LIMIT};
+use crate::report::{MeasurementSummary, Meter, ResultRecord};
+
+pub(crate) const QUEUE: &str = "jobs";
+pub(crate) const WORKERS: usize = 64;
+pub(crate) const TTL: Duration = Duration::from_secs(60);
+
+/// The delay of the delayed jobs, and the interval of the schedules.
+const DAY: Duration = Duration::from_secs(86_400);
+/// The number of delayed jobs that one transaction adds.
+const BATCH: usize = 100;
+
+/// Enqueues a job, claims one, and acknowledges it. Returns the length of the claimed value.
+pub(crate) async fn do_job(queue: Queue, session: Session, value: Bytes) -> quorate::Result<usize> {
+    queue.enqueue(value).await?;
+    let job = queue.claim(&session).await?;
+    let length = job.value().len();
+    job.ack().await.map(|_| length)
+}
+
+/// The workload, with a queue and a session for each worker.
+struct JobWorkload(Vec<(Queue, Session)>);
+
+/// A call of [`do_job`].
+struct JobCall(Pin<Box<dyn Future<Output = quorate::Result<usize>> + Send>>);
+
+impl Future for JobCall {
+    type Output = quorate::Result<usize>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.as_mut().poll(context)
+    }
+}
+
+impl LoadCall for JobCall {
+    type Response = usize;
+
+    fn block(self) -> quorate::Result<usize> {
+        futures_executor::block_on(self)
+    }
+}
+
+impl LoadWorkload for JobWorkload {
+    type LoadCall = JobCall;
+
+    fn begin(&self, caller: &mut LoadCaller) -> Option<JobCall> {
+        let (queue, session) = self.0.get(usize::try_from(caller.number).ok()?)?.clone();
+        Some(JobCall(Box::pin(do_job(queue, session, caller.value.clone()))))
+    }
+
+    fn is_correct(&self, caller: &mut LoadCaller, length: &usize) -> bool {
+        *length == caller.value.len()
+    }
+}
+
+impl Bench {
+    pub(crate) fn jobs(&self) -> BoxResult<()> {
+        self.with_other_jobs(|| {
+            for concurrency in self.options.concurrency(&[WORKERS]) {
+                let mut workers = Vec::new();
+                for store in self.cluster.stores()?.iter().cycle().take(concurrency) {
+                    workers.push((store.queue(QUEUE), store.session(TTL).wait()?));
+                }
+                let workload = Arc::new(JobWorkload(workers));
+                for _ in 0..self.options.repeat {
+                    self.measure("jobs", concurrency, &workload, || self.count_jobs())?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    pub(crate) fn idle_jobs(&self) -> BoxResult<()> {
+        let (store, names) = (self.store()?, (0..self.options.schedules).map(|it| it.to_string()));
+        let daily = |name| Schedule::every(name, DAY, store.queue(QUEUE).enqueue(""));
+        self.run_all(names.clone().map(|name| store.schedules().declare(daily(name))))?;
+        self.with_other_jobs(|| {
+            let mut runners = Vec::new();
+            for node in (0..).map_while(|index| self.cluster.node(index).ok()) {
+                let (stop, stopped) = oneshot::channel::<()>();
+                let runner = node.store().schedules().run([]).until(stopped);
+                runners.push((stop, thread::spawn(|| runner.wait())));
+            }
+            self.measure_idle_log()?;
+            for (stop, runner) in runners {
+                drop(stop);
+                runner.join().map_err(|_| "a runner of the schedules has panicked")??;
+            }
+            Ok(())
+        })?;
+        self.run_all(names.map(|name| store.schedules().delete(name))).map(drop)
+    }
+
+    fn measure_idle_log(&self) -> BoxResult<()> {
+        let (node, span) = (self.cluster.node(self.cluster.leader()?)?, self.options.span);
+        thread::sleep(self.options.warm);
+        let (meter, before) = (Meter::start(&self.cluster), node.status().raft.last_index);
+        thread::sleep(span);
+        let entries = node.status().raft.last_index.get() - before.get();
+        let mut extra_fields = self.count_jobs()?;
+        extra_fields.set("schedules", self.options.schedules);
+        extra_fields.set("entries_per_minute", entries as f64 * 60.0 / span.as_secs_f64());
+        let summary = MeasurementSummary {
+            workload: "idle-jobs",
+            concurrency: 0,
+            ops: 0,
+            elapsed: span,
+            latencies: None,
+        };
+        meter.emit(&self.cluster, &self.options, &summary, extra_fields);
+        Ok(())
+    }
+
+    /// Adds the jobs that never change, calls `measure`, and deletes the queue.
+    fn with_other_jobs(&self, measure: impl FnOnce() -> BoxResult<()>) -> BoxResult<()> {
+        let store = self.store()?;
+        let (queue, session) = (store.queue(QUEUE), store.session(TTL).wait()?);
+        let value = self.create_callers(1)?.remove(0).value;
+        let claim = || {
+            let (added, claimed) = (queue.enqueue(value.clone()), queue.claim(&session));
+            async {
+                added.await?;
+                claimed.await
+            }
+        };
+        self.run_all((0..self.options.dead).map(|_| {
+            let job = claim();
+            async { job.await?.reject("it is for the benchmark").await }
+        }))?;
+        let claimed: Vec<Job> = self.run_all((0..self.options.claimed).map(|_| claim()))?;
+        self.run_all((0..self.options.delayed).step_by(BATCH).map(|first| {
+            let batch = (first..self.options.delayed).take(BATCH);
+            let jobs = batch.map(|_| queue.enqueue(value.clone()).delay(DAY));
+            let txn = store.txn().then(jobs.collect::<Vec<_>>());
+            async { txn.await.map(drop) }
+        }))?;
+        // The renewals of an unused session would count as entries of an idle cluster.
+        if claimed.is_empty() {
+            session.clone().close().wait()?;
+        }
+        self.compact()?;
+        measure()?;
+        Ok(queue.clear().wait_timeout(NO_LIMIT)?)
+    }
+
+    /// Runs the calls, up to [`FILLERS`] at a time, and returns their responses in any order.
+    fn run_all<T: Send + 'static>(
+        &self,
+        calls: impl Iterator<Item = impl Future<Output = quorate::Result<T>> + Send + 'static>,
+    ) -> BoxResult<Vec<T>> {
+        let ((sender, results), mut responses) = (channel(), Vec::new());
+        for (started, call) in calls.enumerate() {
+            if started >= FILLERS {
+                responses.push(results.recv()??);
+            }
+            let sender = sender.clone();
+            self.callers.spawn(async move { drop(sender.send(call.await)) });
+        }
+        drop(sender);
+        responses.extend(results.iter().collect::<quorate::Result<Vec<T>>>()?);
+        Ok(responses)
+    }
+
+    /// Returns the numbers of the jobs that the queue has after a measurement.
+    fn count_jobs(&self) -> BoxResult<ResultRecord> {
+        let (counts, mut record) =
+            (self.store()?.queue(QUEUE).counts().wait()?, ResultRecord::new());
+        record.set("ready", counts.ready);
+        record.set("claimed", counts.claimed);
+        record.set("delayed", counts.delayed);
+        record.set("dead", counts.dead);
+        Ok(record)
+    }
+}

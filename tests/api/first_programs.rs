@@ -6,15 +6,17 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::Context;
+use quorate::schedule::Schedule;
 use quorate::{Compare, Op};
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use super::cluster::{ClusterChecks, value};
+use super::cluster::{ClusterChecks, TIMEOUT, value};
 use super::jobs::take;
 use super::via::{Via, test_both};
 
 test_both! {
     async:
+    the_scheduler_of_the_readme_stores_each_result_once,
     lead_returns_the_error_type_of_its_work,
     a_transient_error_inside_another_type_counts_as_a_loss,
     lead_is_a_temporary_in_select_and_changes_state_behind_a_mutex,
@@ -35,6 +37,39 @@ enum AppError {
     Store(#[from] quorate::Error),
     #[error("invalid JSON")]
     Json(#[from] serde_json::Error),
+}
+
+/// The program of the README, with the interval and the time limit as parameters.
+async fn run_reports(
+    store: quorate::Store,
+    every: Duration,
+    limit: Duration,
+) -> anyhow::Result<()> {
+    let jobs = store.queue("reports");
+    let schedules = store.schedules().run([Schedule::every("sales", every, jobs.enqueue("sales"))]);
+    let worker = jobs.work(async |job| {
+        job.ack().then(store.put("last-report", job.id())).await?;
+        anyhow::Ok(())
+    });
+    tokio::try_join!(schedules, worker.concurrency(8).time_limit(limit))?;
+    Ok(())
+}
+
+async fn the_scheduler_of_the_readme_stores_each_result_once(via: Via) -> anyhow::Result<()> {
+    let (_cluster, stores) = via.open(3);
+    let (mut results, mut ids) = (stores[0].watch("last-report").start()?, Vec::new());
+    let start = |store| tokio::spawn(run_reports(store, Duration::from_millis(50), TIMEOUT));
+    // The replicas end one after the other, and the remaining ones continue.
+    for replica in stores.into_iter().map(start).collect::<Vec<_>>() {
+        for _ in 0..3 {
+            let batch = tokio::time::timeout(TIMEOUT, results.next()).await?.unwrap()?;
+            ids.extend(batch.events().iter().map(|event| event.kv().value().to_vec()));
+        }
+        replica.abort();
+        assert!(replica.await.unwrap_err().is_cancelled());
+    }
+    assert!(ids.is_sorted_by(|earlier, later| earlier < later), "{ids:?}");
+    Ok(())
 }
 
 /// REC-44

@@ -137,7 +137,7 @@ async fn data_and_other_queues_can_have_the_name_of_a_queue(via: Via) -> Result<
     assert!(jobs.counts().await?.is_empty());
     jobs.enqueue("job").await?;
     assert_eq!(jobs.counts().await?.len(), 1);
-    assert_eq!(records.range(KeyRange::prefix("jobs/")).await?.kvs.len(), 2);
+    assert_eq!(records.range(..).await?.kvs.len(), 2);
     assert_eq!(store.delete(..).await?.deleted, 2);
     assert_eq!(take(&jobs).await?, b"job");
     assert_eq!(take(&store.queue("jobs/p1")).await?, b"other");

@@ -35,7 +35,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ),
     ("crates/quorate-tcp/src/incoming.rs", "it waits until there are free file descriptors"),
     ("crates/quorate-tcp/src/clients/port.rs", "it waits until there are free file descriptors"),
-    ("crates/quorate-tcp/examples/remote_workers/worker.rs", "its work takes time"),
+    ("crates/quorate-tcp/examples/scheduler/service.rs", "its work takes time"),
     ("crates/quorate-etcd/src/server/open.rs", "a sole founder listens for a fixed time"),
     ("crates/quorate-sim/src/clock.rs", "it implements simulated sleeps"),
     ("crates/quorate-sim/tests/cluster/scheduler.rs", "it sleeps in simulated time"),

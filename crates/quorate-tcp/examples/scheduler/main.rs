@@ -1,30 +1,31 @@
-//! Shows that workers which are not members share a queue and a lock, while processes fail.
+//! Runs a service with schedules, jobs and shards, while its processes are killed and paused.
 //!
 //! ```sh
-//! cargo run --release -p quorate-tcp --example remote_workers [-- --rounds N]
+//! cargo run --release -p quorate-tcp --example scheduler [-- --rounds N]
 //! ```
 //!
-//! Three processes are the members (`member.rs`). Six processes have ten workers each, and each
-//! worker has its own connection (`worker.rs`). **These two files are the parts to copy.** All
-//! workers take jobs from one queue, and take turns to write under one lock. This process is a
-//! client too, without an async runtime: it adds the jobs, and watches their results.
+//! **`service.rs` is the part to copy**, and `processes.rs` starts it. Three processes are its
+//! replicas, and the members of the cluster. Six processes are workers, which are clients. This
+//! process is a client too, without an async runtime. It adds good, delayed, flaky, hanging and
+//! undecodable jobs, and watches their results.
 //!
 //! A round is the life of one cluster, with these events in random order:
 //!
 //! | event | what happens |
 //! |---|---|
-//! | `kill-leader`, `kill-follower` | a member is killed, and returns after the recovery |
-//! | `pause-leader`, `pause-follower` | a member is suspended until the recovery |
-//! | `kill-members` | all members are killed, and return at once |
-//! | `kill-holder` | the process of the worker that holds the lock is killed |
-//! | `pause-holder` | it is suspended until another worker has the lock, and then tries to write |
+//! | `kill-leader`, `kill-follower`, `kill-worker` | a process is killed, and returns after the recovery |
+//! | `pause-leader`, `pause-follower`, `pause-worker` | a process is suspended until the recovery |
+//! | `kill-replicas` | all replicas are killed, and return at once |
+//! | `stop-worker` | a worker stops in order, and returns after the recovery |
+//! | `fatal-job` | a job ends each worker that runs it, until it is a dead letter |
 //!
-//! The recovery from an event is complete when each worker has written under the lock again,
+//! The recovery from an event is complete when each shard and each running worker has a new write,
 //! and more jobs are done. The table shows how long that took.
 //!
-//! No job may be lost or acknowledged twice, and no write may commit under an old token
-//! (`ledger.rs`). Otherwise, or if a recovery takes more than a minute, the program prints the logs
-//! of the processes, and its exit code is 1.
+//! Each job and each due time of the schedule must have exactly one result or one dead letter. No
+//! shard may have a write of an older owner after one of a newer owner (`ledger.rs`). Otherwise, or
+//! if a recovery takes more than a minute, the program prints the logs of the processes, and its
+//! exit code is 1.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -39,10 +40,10 @@
 )]
 
 mod ledger;
-mod member;
+mod processes;
 mod producer;
 mod round;
-mod worker;
+mod service;
 
 use std::env;
 use std::hash::{BuildHasher, RandomState};
@@ -51,17 +52,18 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use round::{EVENTS, WorkerRound};
+use round::{EVENTS, SchedulerRound};
 
 const USAGE: &str = "\
-usage: remote_workers [OPTION]..
+usage: scheduler [OPTION]..
   --rounds N    the number of rounds, at least 1 (default: 1)
   --seed N      repeats the choices of a round, but not its timing
   --fast        shortens the timers of the members";
 
-type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+/// The exit code of a worker that a job has ended.
+const FATAL_EXIT_CODE: i32 = 3;
 
-struct WorkerOptions {
+struct SchedulerOptions {
     rounds: u64,
     seed: u64,
     election_timeout: Duration,
@@ -69,14 +71,14 @@ struct WorkerOptions {
 
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
-    // The members and the workers are processes of this program too.
+    // The replicas and the workers are processes of this program too.
     let child = match args.first().map(String::as_str) {
-        Some("member") => member::run,
-        Some("workers") => worker::run,
+        Some("replica") => processes::run_replica,
+        Some("worker") => processes::run_worker,
         _ => return run_rounds(args),
     };
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let ended = child(&args[1..]).inspect_err(|error| eprintln!("{error}"));
+    let ended = child(&args[1..]).inspect_err(|error| eprintln!("{error:#}"));
     ended.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
@@ -90,13 +92,14 @@ fn run_rounds(args: Vec<String>) -> ExitCode {
     if std::panic::catch_unwind(run).is_err() {
         return ExitCode::FAILURE;
     }
-    println!("no job lost or acknowledged twice, and no write under an old token");
+    println!("each job has one result or one dead letter, and no shard a write of an old owner");
     ExitCode::SUCCESS
 }
 
-fn parse_options(args: Vec<String>) -> Option<WorkerOptions> {
+fn parse_options(args: Vec<String>) -> Option<SchedulerOptions> {
     let seed = RandomState::new().hash_one(()) >> 32;
-    let mut options = WorkerOptions { rounds: 1, seed, election_timeout: Duration::from_secs(1) };
+    let mut options =
+        SchedulerOptions { rounds: 1, seed, election_timeout: Duration::from_secs(1) };
     let mut args = args.into_iter();
     while let Some(option) = args.next() {
         match option.as_str() {
@@ -109,19 +112,19 @@ fn parse_options(args: Vec<String>) -> Option<WorkerOptions> {
     (options.rounds > 0).then_some(options)
 }
 
-fn run_round(options: &WorkerOptions, number: u64) {
+fn run_round(options: &SchedulerOptions, number: u64) {
     let seed = options.seed.wrapping_add(number);
     println!("round {} of {}, --seed {seed}", number + 1, options.rounds);
-    println!("{:<16}{:>10}{:>8}{:>15}", "event", "recovery", "jobs", "lost sessions");
+    println!("{:<16}{:>10}{:>8}{:>12}", "event", "recovery", "jobs", "new owners");
     let (mut rng, mut events) = (Rng::with_seed(seed), EVENTS);
     rng.shuffle(&mut events);
-    let mut round = WorkerRound::start(options.election_timeout, rng);
+    let mut round = SchedulerRound::start(options.election_timeout, rng);
     for (name, event) in events {
-        let (jobs, lost) = (round.ledger.acknowledged(), round.lost_sessions);
+        let (jobs, owners) = (round.ledger.watched.len(), round.owners.len());
         let recovery = event(&mut round).as_secs_f64();
-        round.wait_for_members();
-        let (jobs, lost) = (round.ledger.acknowledged() - jobs, round.lost_sessions - lost);
-        println!("{name:<16}{recovery:>8.1} s{jobs:>8}{lost:>15}");
+        round.wait_for_replicas();
+        let (jobs, owners) = (round.ledger.watched.len() - jobs, round.owners.len() - owners);
+        println!("{name:<16}{recovery:>8.1} s{jobs:>8}{owners:>12}");
     }
     println!("{}\n", round.end());
 }

@@ -1,0 +1,56 @@
+//! Adds jobs of all kinds to the queue, on a thread that blocks.
+
+use std::collections::BTreeMap;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use quorate::Store;
+
+use crate::ledger::{AddedJob, ReportedOutcome};
+use crate::service::{Chore, SECOND, jobs};
+
+/// The pause between two jobs.
+const JOB_INTERVAL: Duration = Duration::from_millis(25);
+
+pub(crate) struct JobProducer {
+    /// The thread ends when this is dropped.
+    stop: Sender<()>,
+    thread: JoinHandle<BTreeMap<String, AddedJob>>,
+}
+
+impl JobProducer {
+    pub(crate) fn start(store: Store) -> Self {
+        let (stop, stopped) = channel();
+        let thread = thread::spawn(move || {
+            let mut added = BTreeMap::new();
+            while stopped.recv_timeout(JOB_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                let (chore, delay) = match added.len() % 50 {
+                    0 => (None, Duration::ZERO),
+                    1 => (Some(Chore::Hanging), Duration::ZERO),
+                    2..7 => (Some(Chore::Flaky), Duration::ZERO),
+                    7..12 => (Some(Chore::Good), 2 * SECOND),
+                    _ => (Some(Chore::Good), Duration::ZERO),
+                };
+                let id = format!("job/{}", added.len());
+                added.insert(id.clone(), add_job(&store, &id, chore, delay));
+            }
+            added
+        });
+        Self { stop, thread }
+    }
+
+    /// Returns the jobs by their ids.
+    pub(crate) fn stop(self) -> BTreeMap<String, AddedJob> {
+        drop(self.stop);
+        self.thread.join().expect("the producer has panicked")
+    }
+}
+
+/// Enqueues a job. Without a chore, no worker can decode it.
+pub(crate) fn add_job(store: &Store, id: &str, chore: Option<Chore>, delay: Duration) -> AddedJob {
+    let (jobs, not_before) = (jobs(store), Instant::now() + delay);
+    let job = chore.map_or_else(|| jobs.untyped().enqueue("no chore"), |it| jobs.enqueue(&it));
+    let added = job.id(id).delay(delay).wait().map(|it| it.header);
+    AddedJob { chore, not_before, outcome: ReportedOutcome::of(&added) }
+}

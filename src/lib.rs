@@ -480,14 +480,12 @@ pub mod queue {
 /// The loop that keeps a role, such as a leadership or a lock.
 ///
 /// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// # async fn example(store: quorate::Store, shutdown: impl Future) -> quorate::Result<()> {
 /// let lead = store.election("scheduler").lead("host-1", async |leadership| {
 ///     leadership.stopping().await;
 ///     Ok(())
 /// });
-/// let handle = lead.handle();
-/// std::thread::spawn(move || handle.stop());
-/// lead.await
+/// lead.until(shutdown).await
 /// # }
 /// ```
 pub mod role {

@@ -17,7 +17,7 @@ const MAX_STEPS: usize = 14;
 const TTL: Duration = Duration::from_secs(10);
 
 type AnyCall = Pin<Box<dyn Future<Output = Result<()>>>>;
-type MakeCall = fn(&Store, &Session) -> AnyCall;
+type RecipeCall = fn(&Store, &Session) -> AnyCall;
 
 /// Erases the type of a call. Its result, such as a guard, is dropped.
 fn any<T>(call: impl Future<Output = Result<T>> + 'static) -> AnyCall {
@@ -43,7 +43,7 @@ fn drop_after(node: &FakeNode, steps: usize, mut call: AnyCall) -> bool {
     has_completed
 }
 
-const ACQUISITIONS: [(&str, MakeCall); 13] = [
+const ACQUISITIONS: [(&str, RecipeCall); 13] = [
     ("acquire", |store, session| any(store.lock("l").acquire(session))),
     ("try_acquire", |store, session| any(store.lock("l").try_acquire(session))),
     ("read", |store, session| any(store.rw_lock("rw").read(session))),
@@ -88,7 +88,7 @@ fn no_dropped_acquisition_leaves_a_key_or_a_lease() {
 /// REC-12
 #[test]
 fn no_dropped_release_leaves_a_key() {
-    let releases: [MakeCall; 4] = [
+    let releases: [RecipeCall; 4] = [
         |store, session| any(store.lock("l").acquire(session).wait().unwrap().release()),
         |store, session| any(store.double_barrier("d", 1).enter(session).wait().unwrap().leave()),
         |store, session| {
@@ -112,7 +112,7 @@ fn no_dropped_release_leaves_a_key() {
 /// REC-37: These calls return no guard, so their key stays exactly if they complete.
 #[test]
 fn a_dropped_call_without_a_guard_holds_nothing() {
-    let holds: [MakeCall; 4] = [
+    let holds: [RecipeCall; 4] = [
         |store, _| any(store.barrier("b").hold()),
         |store, session| any(store.barrier("b").hold_with(session)),
         |store, session| any(store.lock("l").acquire_with_lease(session.lease())),
@@ -161,7 +161,7 @@ fn two_dropped_calls_of_one_lease_leave_the_queue() {
 /// JOB-7
 #[test]
 fn no_dropped_claim_costs_an_attempt_or_changes_the_position_of_a_job() {
-    let claims: [MakeCall; 2] = [
+    let claims: [RecipeCall; 2] = [
         |store, session| any(store.queue("q").claim(session)),
         |store, session| any(store.queue("q").try_claim(session)),
     ];

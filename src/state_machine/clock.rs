@@ -12,7 +12,8 @@
 //! The leader puts a tick before each command that reads the clock, in the same batch. So a span
 //! counts from the moment when the leader accepted the command, not from the previous tick. A new
 //! leader cannot do this at first: it does not know the latest tick until it has applied all
-//! entries of earlier terms. Until its first tick, the clock is not [current](LeaseClock::is_current).
+//! entries of earlier terms. Until its first tick, the clock is not
+//! [current](LeaseClock::is_current).
 
 use crate::codec::impl_encode;
 use crate::ids::Term;

@@ -61,7 +61,8 @@ fn txn_adds_data(txn: &TxnCommand) -> bool {
 }
 
 impl Command {
-    /// Returns whether the command can write keys other than those of locks and of the states of jobs.
+    /// Returns whether the command can write keys other than those of locks and of the states of
+    /// jobs.
     pub fn adds_data(&self) -> bool {
         match self {
             Self::ExtendedPut(extended) => extended.put.is_data(),

@@ -37,7 +37,7 @@ async fn poll_once<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
     }
 }
 
-/// REC-48
+/// JOB-7
 async fn claims_that_are_dropped_in_select_lose_no_job_and_cost_no_attempt(via: Via) {
     for members in [1, 3] {
         let (_cluster, stores) = via.open(members);
@@ -74,7 +74,7 @@ async fn claims_that_are_dropped_in_select_lose_no_job_and_cost_no_attempt(via: 
     }
 }
 
-/// REC-48
+/// JOB-7
 async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) {
     let (_cluster, stores) = via.open(3);
     let (here, there) = (stores[0].clone(), stores[1].clone());
@@ -106,7 +106,7 @@ async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) 
     }
 }
 
-/// REC-48: A program that shuts down leaves its loop and closes the node, often with the future in
+/// JOB-7: A program that shuts down leaves its loop and closes the node, often with the future in
 /// scope.
 async fn a_node_that_closes_returns_its_undelivered_jobs(via: Via) {
     for is_dropped in [true, false] {

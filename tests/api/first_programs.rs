@@ -219,7 +219,7 @@ async fn transact_returns_the_error_type_of_its_function(via: Via) -> anyhow::Re
     Ok(())
 }
 
-/// REC-47
+/// JOB-1
 async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()> {
     let (cluster, stores) = via.open(3);
     let (store, queue) = (stores[0].clone(), stores[0].queue("jobs"));

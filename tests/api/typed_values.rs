@@ -40,7 +40,7 @@ async fn a_typed_queue_delivers_values(via: Via) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// REC-48
+/// JOB-10
 async fn a_job_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(Duration::from_secs(60)).await?;

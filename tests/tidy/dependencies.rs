@@ -39,7 +39,9 @@ const MODULES: &[(&str, &[&str])] = &[
     ("storage", &["base", "mvcc"]),
     // the public API uses only the interface to a backend, so it works on nodes and clients
     ("api", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend"]),
-    ("coordination", &["base", "api"]),
+    ("coordination", &["base", "api", "coordination/queue"]),
+    // the only recipe with commands of its own
+    ("coordination/queue", &["base", "state_machine", "backend", "api", "coordination"]),
     // includes `api`, because a member serves a client with ordinary calls
     (
         "remote",
@@ -146,8 +148,9 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/storage/snapshot/file.rs",
             "src/replication/peers.rs",
             "src/coordination/shards/mod.rs",
+            "src/state_machine/queue/record.rs",
         ],
-        "only to identify a record, a snapshot, a large message or a shard; use CRCs as checksums",
+        "only to identify a record, a snapshot, a message, a shard or a job; use CRCs as checksums",
     ),
     (
         &["croner::", "jiff::"],

@@ -157,7 +157,7 @@ fn a_deletion_is_proposed_once_at_a_time_until_it_is_applied() {
     assert_eq!(deletions.add(key()).len(), 1, "the same deletion may be added again later");
 }
 
-/// `REC-40`: deletions of two generations differ, whether they are added together or not.
+/// Deletions of two generations differ, whether they are added together or not.
 #[test]
 fn each_generation_of_a_key_has_its_own_deletion() {
     let mut deletions = Deletions::new();

@@ -30,9 +30,9 @@ use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 /// | call | the job | attempts |
 /// |---|---|---|
 /// | [`ack`](Self::ack) | is done | |
-/// | [`fail`](Self::fail), or dropping the job | is tried again after its backoff, or is dead | one |
+/// | [`fail`](Self::fail), or dropping the job | is retried after its backoff, or dead | one |
 /// | [`reject`](Self::reject) | is dead | one |
-/// | [`release`](Self::release), [`postpone`](Self::postpone) | is ready again, now or later | none |
+/// | [`release`](Self::release), [`postpone`](Self::postpone) | is ready now or later | none |
 ///
 /// The claim is *lost* if its time limit passes, its session ends or the job is cancelled. Another
 /// worker may then have the job. These calls and all writes through [`store`](Self::store) then
@@ -105,7 +105,8 @@ impl<T: ?Sized> Job<T> {
         self.claim.fence.token()
     }
 
-    /// Returns a [fenced](crate::lock::LockGuard::store) handle, which writes only during the claim.
+    /// Returns a [fenced](crate::lock::LockGuard::store) handle, which writes only during the
+    /// claim.
     ///
     /// Another attempt repeats such writes. To write exactly once, use [`Ack::then`].
     pub fn store(&self) -> &Store {

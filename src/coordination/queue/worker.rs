@@ -41,9 +41,10 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     /// finish within the [`grace`](RoleLoop::grace) period, and the others are released without an
     /// attempt. So are all its jobs if the worker is dropped.
     ///
-    /// Each job runs a clone of `work`. All jobs run in the task of the worker, which needs no async
-    /// runtime. So work that blocks its thread holds up the other jobs of this worker, and cannot be
-    /// dropped: run one worker on each thread, or await the blocking part on another thread.
+    /// Each job runs a clone of `work`. All jobs run in the task of the worker, which needs no
+    /// async runtime. So work that blocks its thread holds up the other jobs of this worker, and
+    /// cannot be dropped: run one worker on each thread, or await the blocking part on another
+    /// thread.
     ///
     /// The error type of `work` is any error, such as `anyhow::Error`, or a `String`. The compiler
     /// cannot infer it from `?` alone: end the closure with `anyhow::Ok(())`.

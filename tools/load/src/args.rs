@@ -131,7 +131,8 @@ pub(crate) struct LoadOptions {
     /// The program that was built from tools/load/etcd-client
     #[arg(long, requires = "etcd")]
     pub(crate) etcd_client: Option<PathBuf>,
-    /// The program redis-server, against which the workload `jobs` also runs. Requires --via clients
+    /// The program redis-server, against which the workload `jobs` also runs. Requires --via
+    /// clients
     #[arg(long)]
     pub(crate) redis: Option<PathBuf>,
     /// The number of log entries between two snapshots [default: the library's default]

@@ -13,7 +13,7 @@
 //!
 //! | event | what happens |
 //! |---|---|
-//! | `kill-leader`, `kill-follower`, `kill-worker` | a process is killed, and returns after the recovery |
+//! | `kill-leader`, `kill-follower`, `kill-worker` | a process is dead until the recovery |
 //! | `pause-leader`, `pause-follower`, `pause-worker` | a process is suspended until the recovery |
 //! | `kill-replicas` | all replicas are killed, and return at once |
 //! | `stop-worker` | a worker stops in order, and returns after the recovery |

@@ -1,12 +1,12 @@
 //! `jobs --via clients`: remote workers of quorate, and with `--redis` those of a stream of Redis.
 //!
 //! Each worker adds a job, claims one and acknowledges it, in a loop. For Redis, these are `XADD`,
-//! `XREADGROUP` and `XACK`, with `appendfsync always` and a connection for each worker. Both servers
-//! sync each of the three writes before they respond. The work differs in these points:
+//! `XREADGROUP` and `XACK`, with `appendfsync always` and a connection for each worker. Both
+//! servers sync each of the three writes before they respond. The work differs in these points:
 //!
 //! - The connections of Redis have no TLS, and Redis takes no snapshots and rewrites no file.
 //! - An acknowledged entry stays in the stream. quorate deletes the job, and keeps its history.
-//! - A consumer of Redis has no session and no token, so it can acknowledge the entry of another one.
+//! - A consumer of Redis has no session and no token, so it can acknowledge any entry.
 //! - quorate records each response, so that a client can repeat a write after a lost connection.
 
 use std::fs;

@@ -155,7 +155,7 @@
 //!   [`Store::semaphore`]
 //! - Elect a leader: [`Store::election`], [`Election::lead`](election::Election::lead),
 //!   [`Election::observe`](election::Election::observe)
-//! - Keep a role across losses, observe it, and stop in order: [`RoleLoop`](role::RoleLoop),
+//! - Keep a role across losses, observe it, and stop gracefully: [`RoleLoop`](role::RoleLoop),
 //!   [`Lock::hold`](lock::Lock::hold)
 //! - Distribute jobs: [`Store::queue`], [`Queue::enqueue`](queue::Queue::enqueue),
 //!   [`Queue::work`](queue::Queue::work); find the dead ones: [`Queue::list`](queue::Queue::list)

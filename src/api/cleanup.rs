@@ -74,7 +74,8 @@ impl KeyDeletion {
 impl Store {
     /// Submits a write that is safe to repeat, without the restriction of this handle.
     ///
-    /// If the write fails, the backend repeats it until it is applied.
+    /// If the write fails, the backend repeats it until it is applied. The command must be valid,
+    /// because nothing checks it before it reaches the log.
     pub(crate) fn write_in_background(&self, command: Command) {
         let request = Request::Write(command.encode());
         let (submission, receiver) = Submission::new(request, self.limits().request_timeout);

@@ -219,6 +219,9 @@ impl From<Put> for Op {
 /// All keys are deleted at one revision. If the range contains no keys, the request succeeds and
 /// creates no revision.
 ///
+/// A range skips [reserved](crate::KeyValue::is_reserved) keys, unless it starts among them. The
+/// keys of queues are always skipped.
+///
 /// # Large ranges
 ///
 /// A delete of more than 5,000 keys takes several steps, and a million keys take some seconds.
@@ -232,11 +235,12 @@ impl From<Put> for Op {
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let mut next = b"jobs/".to_vec();
 /// loop {
-///     let part = store.range("jobs/".."jobs0").limit(1000).keys_only().await?;
+///     let part = store.range(next..b"jobs0".to_vec()).limit(1000).keys_only().await?;
 ///     let Some(last) = part.kvs.last() else { break };
-///     let first_after = [last.key(), b"\0"].concat();
-///     store.delete(b"jobs/".to_vec()..first_after).prev_values().await?;
+///     next = [last.key(), b"\0"].concat();
+///     store.delete(b"jobs/".to_vec()..next.clone()).await?;
 /// }
 /// # Ok(())
 /// # }

@@ -29,6 +29,7 @@ use crate::mvcc::{KeyValue, MvccReader};
 use crate::state_machine::queue::{
     JobChange, JobCommand, JobKey, JobPart, JobState, SHORT_REASON_BYTES,
 };
+use crate::state_machine::reserved::protected_prefix;
 use crate::state_machine::{Command, txn};
 use crate::vec_map::VecSet;
 
@@ -170,7 +171,9 @@ fn branch_growth(reader: &MvccReader, ops: &[txn::OpCommand], freed: &mut VecSet
             txn::OpCommand::Delete(delete) => {
                 let first =
                     reader.pin(None).and_then(|at| at.chunk(&delete.range, None, MAX_FREED_KEYS));
-                let new = first.iter().flatten().filter(|kv| freed.insert(kv.key().to_vec()));
+                let is_deleted = |key| protected_prefix(delete.range.start(), key).is_none();
+                let deleted = first.iter().flatten().filter(|kv| is_deleted(kv.key()));
+                let new = deleted.filter(|kv| freed.insert(kv.key().to_vec()));
                 -(new.map(version_bytes).sum::<usize>() as i128)
             }
             txn::OpCommand::Range(_) => 0,

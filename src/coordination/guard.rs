@@ -1,7 +1,7 @@
 //! The guard of everything that is acquired through a wait queue.
 
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, pending};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,8 +11,9 @@ use super::role::{StopSignal, run_unless};
 use super::wait_queue::{WaitQueueEntry, leave};
 use crate::api::call::{Call, CallContext, Notice};
 use crate::api::{KeyAge, KeyDeletion, SessionRef, Store};
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
+use crate::sync::atomic::Ordering;
 
 /// The ownership of a [`Lock`](crate::lock::Lock), of an [`RwLock`](crate::lock::RwLock), or of a
 /// permit of a [`Semaphore`](crate::lock::Semaphore).
@@ -76,13 +77,25 @@ impl LockGuard {
     }
 
     /// Runs `work`. Fails if `over` completes first, or if the guard is lost when `work` completes.
+    ///
+    /// Work that has released the guard itself runs to its end. It would be repeated otherwise.
     pub(super) async fn run_unless<T>(
         &self,
         over: Notice,
         work: impl Future<Output = T>,
     ) -> Result<T> {
-        let output = run_unless(over, work).await;
-        output.ok().filter(|_| !self.is_lost()).ok_or_else(|| self.entry.lost_error())
+        let is_released = || self.entry.released_by_work.load(Ordering::SeqCst);
+        let over = async {
+            over.await;
+            if is_released() {
+                pending::<()>().await;
+            }
+        };
+        match run_unless(over, work).await {
+            _ if self.is_lost() && !is_released() => Err(self.entry.lost_error()),
+            Ok(output) => Ok(output),
+            Err(()) => Err(Error::new(ErrorKind::Lost, "a candidate with a higher priority waits")),
+        }
     }
 
     pub(super) fn entry(&self) -> &Arc<WaitQueueEntry> {
@@ -195,6 +208,9 @@ impl LockGuard {
 
     /// See [`release`](Self::release).
     pub(super) async fn leave(self, context: &CallContext) -> Result<bool> {
+        if self.stop.is_some() && !self.is_lost() {
+            self.entry.released_by_work.store(true, Ordering::SeqCst);
+        }
         leave(Arc::clone(&self.entry), Some(self), context).await
     }
 }

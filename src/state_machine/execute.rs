@@ -189,7 +189,10 @@ impl StateMachine {
         }
         if self.unfinished.is_none() {
             let left = self.limits.max_changes.saturating_sub(self.mvcc.written() - written);
-            #[expect(clippy::redundant_closure_for_method_calls, reason = "it binds the lifetimes")]
+            #[expect(
+                clippy::redundant_closure_for_method_calls,
+                reason = "it binds the lifetimes"
+            )]
             self.change_jobs(left, |step| step.handle_deadlines());
         }
         Ok(CommandResponse::Ticked { expired })

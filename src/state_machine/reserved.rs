@@ -90,7 +90,7 @@ impl ReservedKind {
 /// Returns the prefix of the keys that a range deletion skips, if `key` is one of them.
 ///
 /// A range that starts among reserved keys is meant for them, and skips only those of queues.
-pub(super) fn protected_prefix<'k>(range_start: &[u8], key: &'k [u8]) -> Option<&'k [u8]> {
+pub fn protected_prefix<'k>(range_start: &[u8], key: &'k [u8]) -> Option<&'k [u8]> {
     let prefix = &key[..reserved_prefix_len(key)?];
     if range_start.starts_with(prefix) {
         return ReservedKind::Queue.split(key).map(|(directory, _)| directory);
@@ -131,7 +131,7 @@ pub fn unescape_name(mut escaped: &[u8]) -> Bytes {
 pub struct ReservedKey<'a> {
     pub scope: &'a [u8],
     pub kind: ReservedKind,
-    /// As the user has given it.
+    /// The name without escapes.
     pub name: Bytes,
     /// What follows the directory.
     pub rest: &'a [u8],

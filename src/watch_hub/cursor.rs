@@ -99,12 +99,18 @@ pub struct WatchCursor {
     /// Events that were read but not delivered yet: those of a revision that is not read
     /// completely, or those after a fragment.
     buffer: Vec<Event>,
-    /// Whether the first requested revision was already compacted when the watcher was created.
-    starts_compacted: bool,
-    /// Whether the watcher has left its group.
-    has_left: bool,
+    state: CursorState,
     /// Whether the next page waits for its values. The watcher is notified when it has them.
     is_loading: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CursorState {
+    Open,
+    /// The first requested revision was already compacted when the watcher was created.
+    StartsCompacted,
+    /// The watcher has left its group.
+    Left,
 }
 
 /// Whether a watcher has delivered all changes up to a given revision.
@@ -168,8 +174,7 @@ impl WatchHub {
             created_revision,
             position: (from, 0),
             buffer: Vec::new(),
-            starts_compacted,
-            has_left: false,
+            state: if starts_compacted { CursorState::StartsCompacted } else { CursorState::Open },
             is_loading: false,
         }
     }
@@ -366,10 +371,10 @@ impl WatchCursor {
         if self.slot.epoch != self.watch_hub.epoch() || !self.slot.epoch.is_multiple_of(2) {
             return Some(CursorOutput::Failed(Error::diverged().into()));
         }
-        if self.has_left || self.watch_hub.is_shut_down.load(Ordering::SeqCst) {
+        if self.state == CursorState::Left || self.watch_hub.is_shut_down.load(Ordering::SeqCst) {
             return Some(CursorOutput::ShutDown);
         }
-        if self.starts_compacted {
+        if self.state == CursorState::StartsCompacted {
             let compacted = self.watch_hub.reader.compacted();
             return Some(CursorOutput::Compacted(compacted.unwrap_or_default()));
         }
@@ -436,7 +441,7 @@ impl WatchCursor {
 
     /// Removes the watcher from its group, unless it has left already.
     fn leave(&mut self) {
-        if std::mem::replace(&mut self.has_left, true) {
+        if std::mem::replace(&mut self.state, CursorState::Left) == CursorState::Left {
             return;
         }
         let page = self.is_loading.then(|| self.watch_hub.loading.lock().remove(&self.slot.id));

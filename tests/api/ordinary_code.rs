@@ -1,5 +1,7 @@
 //! Code as a new user writes it: each test must compile in this form, and checks the effects.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use quorate::{Access, Compare, KeyRange, LeaseId, Op, Order, Store};
@@ -236,6 +238,21 @@ async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
     assert_eq!(store.txn().then(sizes.range(..)).await?.range(0)?.kvs.len(), 2);
     let read = store.transact(async |tx| tx.typed::<u32>().range(..).await);
     assert_eq!(read.await?.value.len(), 2);
+    // Only a key that the range has not skipped causes another attempt.
+    for (key, attempts) in [(&b"\xffquorate/lock/l/1"[..], 1), (b"a", 2), (b"\xffz", 2)] {
+        let (started, other) = (Arc::new(AtomicU32::new(0)), store.clone());
+        let count = Arc::clone(&started);
+        let write = store.transact(async move |tx| {
+            tx.typed::<u32>().range(..).await?;
+            if count.fetch_add(1, Ordering::SeqCst) == 0 {
+                other.put(key, "1").await?;
+            }
+            tx.put("c", "3")
+        });
+        write.await?;
+        assert_eq!(started.load(Ordering::SeqCst), attempts);
+    }
+    store.delete(&b"\xffz"[..]).await?;
     let inside = sizes.range(KeyRange::prefix(&b"\xffquorate/"[..])).await.unwrap_err();
     assert!(inside.is_undecodable(), "{inside}");
 

@@ -9,7 +9,7 @@ use crate::api::tests::fake::stepping::poll_once;
 use crate::api::tests::fake::{FakeMode, FakeNode, fake_node};
 use crate::error::{Error, Result};
 use crate::ids::LeaseId;
-use crate::{Op, Session};
+use crate::{KeyRange, Op, Session};
 
 const TTL: Duration = Duration::from_secs(10);
 const LEASE: LeaseId = LeaseId::new(7);
@@ -158,6 +158,8 @@ fn a_full_store_accepts_a_write_that_frees_space() {
     assert_no_space(&[exchange("a0", 101).wait().err(), exchange("none", 0).wait().err()]);
     let twice = (Op::delete("a0"), Op::delete("a0"), Op::put("b0", vec![0; 101]));
     assert_no_space(&[store.txn().then(twice).wait().err()]);
+    let skipped = (Op::delete(KeyRange::starting_at("z")), Op::put("b0", ""));
+    assert_no_space(&[store.txn().then(skipped).wait().err()]);
     exchange("a0", 100).wait().unwrap();
     store.put("a1", "shorter").wait().unwrap();
 

@@ -10,12 +10,11 @@ use bytes::Bytes;
 use super::Isolation;
 use crate::api::Store;
 use crate::api::call::BuiltRequest;
-use crate::api::read::RangeRead;
 use crate::api::txn::{Op, TxnRequest, mismatch_error};
 use crate::backend::Freshness;
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query};
+use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query, RESERVED_MARKER};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
     PutCommand, TxnCommand,
@@ -55,7 +54,7 @@ pub struct Transaction {
     reads: BTreeMap<Bytes, Revision>,
     ranges: Vec<KeyRange>,
     writes: BTreeMap<Bytes, BufferedWrite>,
-    /// The items to add to queues, in order.
+    /// The jobs to enqueue, in order.
     enqueues: Vec<OpCommand>,
     /// The error of the first read that has failed. The function may have ignored it.
     failed_read: Option<Error>,
@@ -123,16 +122,17 @@ impl Transaction {
     ///
     /// The errors of [`Get`](crate::kv::Get).
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Bytes)>> {
-        self.read_range(range.into(), |request| request).await
+        self.read_range(range.into(), false).await
     }
 
-    /// Like [`range`](Self::range). `prepare` sets further options of the read.
+    /// Like [`range`](Self::range). Reserved keys that are skipped cause no conflict.
     pub(in crate::api) async fn read_range(
         &mut self,
         range: KeyRange,
-        prepare: fn(RangeRead) -> RangeRead,
+        skips_reserved: bool,
     ) -> Result<Vec<(Bytes, Bytes)>> {
-        let request = prepare(self.store.range(range.clone())).at(self.revision).serializable();
+        let request = self.store.range(range.clone()).at(self.revision).serializable();
+        let request = if skips_reserved { request.skip_reserved() } else { request };
         let range = self.store.scope().full_range(range)?;
         let mut result = BTreeMap::new();
         for kv in self.read(request).await?.kvs {
@@ -146,8 +146,15 @@ impl Transaction {
                 BufferedWrite::Delete => drop(result.remove(key)),
             }
         }
-        self.ranges.push(range);
         let scope = self.store.scope();
+        let reserved = scope.full_range(KeyRange::prefix(RESERVED_MARKER))?;
+        if skips_reserved && range.single().is_none() && range.contains(reserved.start()) {
+            let ((start, end), (gap_start, gap_end)) = (range.to_wire(), reserved.to_wire());
+            self.ranges.push(KeyRange::from_wire(start, gap_start));
+            self.ranges.extend(range.contains(&gap_end).then(|| KeyRange::from_wire(gap_end, end)));
+        } else {
+            self.ranges.push(range);
+        }
         Ok(result.into_iter().map(|(key, value)| (scope.strip_key(&key), value)).collect())
     }
 

@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 
 use super::{Codec, Json, decode_value, encode};
-use crate::api::{RangeRead, Transaction};
+use crate::api::Transaction;
 use crate::error::Result;
 use crate::ids::LeaseId;
 use crate::mvcc::{IntoBytes, KeyRange};
@@ -64,7 +64,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     ///
     /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Transaction::range`].
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, T)>> {
-        let pairs = self.tx.read_range(range.into(), RangeRead::skip_reserved).await?.into_iter();
+        let pairs = self.tx.read_range(range.into(), true).await?.into_iter();
         pairs.map(|(key, value)| Self::decode(&key, &value).map(|value| (key, value))).collect()
     }
 

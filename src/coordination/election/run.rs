@@ -122,7 +122,7 @@ impl Leadership {
     /// # Errors
     ///
     /// [`is_lost`](crate::Error::is_lost) if the leadership was lost before `work` ended. Another
-    /// leader may then have done the same work, except for writes in transactions of this one.
+    /// leader may then have done the same work, except for writes through the fenced store.
     pub fn run_blocking<T>(self, work: impl FnOnce(&Self) -> T) -> Result<T> {
         let store = self.queue.store.clone();
         let mut run = pin!(self.run(async |lead: &Self| work(lead)));

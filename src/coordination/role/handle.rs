@@ -35,8 +35,8 @@ pub struct RoleHandle {
 
 /// The state of a [`RoleLoop`](super::RoleLoop), returned by [`RoleHandle::status`].
 ///
-/// A loop never has an earlier status again. So an observer that is slow can skip statuses, but it
-/// can tell from `gains` how often the role was gained and lost meanwhile.
+/// A status never repeats. A slow observer can miss statuses, but can tell from `gains` how often
+/// the role was gained and lost meanwhile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RoleStatus {
@@ -89,7 +89,7 @@ impl RoleHandle {
         stop.iter().for_each(StopSignal::raise);
     }
 
-    /// Asks the loop to stop in order, as [`until`](super::RoleLoop::until) does.
+    /// Asks the loop to stop gracefully, as [`until`](super::RoleLoop::until) does.
     ///
     /// The call returns at once.
     pub fn stop(&self) {

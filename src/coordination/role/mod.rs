@@ -71,7 +71,8 @@ use crate::error::Error;
 /// belongs in the store, or behind a reference to a mutex or an atomic.
 ///
 /// The work owns the guard that it receives, and can pass it to other tasks. That guard does not
-/// keep the role, and dropping it does not release the role. Releasing it counts as a loss.
+/// keep the role, and dropping it does not release the role. Work that releases it, or resigns,
+/// continues without the role, and its result counts as usual.
 ///
 /// # Errors
 ///
@@ -80,8 +81,8 @@ use crate::error::Error;
 /// `async |guard| -> anyhow::Result<()> { .. }`.
 ///
 /// A [transient](Error::is_transient) error of this crate counts as a loss, so requests in the work
-/// can simply use `?`. The loop logs these errors at the level `warn`, each kind at most once a
-/// minute. Other errors end the loop:
+/// can simply use `?`. The loop logs these errors at the level `warn`, at most once a minute.
+/// Other errors end the loop:
 ///
 /// - [`is_closed`](Error::is_closed) or [`is_halted`](Error::is_halted) when the node ends
 /// - [`is_invalid`](Error::is_invalid) if the name is empty, a value is too large, or an option is
@@ -152,12 +153,13 @@ where
         self
     }
 
-    /// Stops in order when `stop` completes. Its output is ignored.
+    /// Stops gracefully when `stop` completes. Its output is ignored.
     ///
     /// The work [learns of the stop](crate::lock::LockGuard::stopping), and can finish within the
     /// [`grace`](Self::grace) period. After that it is dropped. The loop then releases the role,
     /// closes its session, and returns `Ok`, unless the work has failed with an error that is not
-    /// transient. A loop that does not hold the role stops at once.
+    /// transient. A loop that does not hold the role has no grace period. Without a
+    /// majority, closing the session takes until the request times out.
     ///
     /// The loop polls `stop` in its own task. To stop work that blocks its thread, use
     /// [`RoleHandle::stop`].

@@ -9,7 +9,7 @@ use super::{RoleOptions, StopSignal, WorkError, run_unless};
 use crate::api::call::wait_for_timer;
 use crate::api::{Session, SessionRef, Store};
 use crate::coordination::guard::LockGuard;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::sync::Mutex;
 use crate::time::Instant;
 
@@ -19,7 +19,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// The longest pause. Work that has run for this time counts as a success.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
-/// The minimum time between two log events about the same kind of error.
+/// The minimum time between two log events.
 const LOG_PAUSE: Duration = Duration::from_secs(60);
 
 /// A shorter stall timeout would take ordinary delays of the scheduler for stalls.
@@ -60,13 +60,12 @@ impl Tenure {
 pub(super) struct TenureRunner {
     control: Arc<RoleControl>,
     backoff: RoleBackoff,
-    /// The kind and the time of the last error that was logged.
-    logged: Option<(ErrorKind, Instant)>,
+    log: LogLimit,
 }
 
 impl TenureRunner {
     pub(super) fn new(control: Arc<RoleControl>) -> Self {
-        Self { control, backoff: RoleBackoff::default(), logged: None }
+        Self { control, backoff: RoleBackoff::default(), log: LogLimit::default() }
     }
 
     pub(super) async fn run<S, F, E, K>(mut self, mut serve: S) -> Result<(), E>
@@ -130,10 +129,8 @@ impl TenureRunner {
         run_unless(loop_stop.raised(), pause).await.unwrap_or(Ok(()))
     }
 
-    fn log_error(&mut self, error: &Error) {
-        let now = self.control.store.now();
-        if self.logged.is_none_or(|(kind, at)| kind != error.kind() || now.since(at) >= LOG_PAUSE) {
-            self.logged = Some((error.kind(), now));
+    fn log_error(&self, error: &Error) {
+        if self.log.allows(self.control.store.now()) {
             let role = &self.control.label;
             tracing::warn!(%role, %error, "a role continues after an error");
         }

@@ -141,7 +141,7 @@ fn a_host_observes_gains_and_losses_and_resigns() {
 
 /// REC-44
 #[test]
-fn the_guard_of_the_work_neither_keeps_nor_releases_the_role() {
+fn keeping_or_dropping_the_guard_of_the_work_has_no_effect() {
     let (_, store) = responding_node();
     let mut role = store.lock("l").hold(|_| pending::<Result<()>>());
     assert!(poll_once(&mut role).is_none());
@@ -157,6 +157,29 @@ fn the_guard_of_the_work_neither_keeps_nor_releases_the_role() {
     store.lock("l").hold(keep).wait().unwrap();
     assert!(is_released(&store));
     assert!(kept.take().unwrap().store().put("k", "").wait().unwrap_err().is_lost());
+}
+
+/// REC-44
+#[test]
+fn work_that_releases_the_role_is_not_repeated() {
+    let ((_, store), ends) = (responding_node(), RefCell::new(0));
+    let finish = async |was_held: bool| {
+        assert!(was_held && all_keys(&store).is_empty());
+        // A second poll lets the loop notice that the key is gone.
+        let mut is_first = true;
+        let yielded = std::future::poll_fn(|context| {
+            context.waker().wake_by_ref();
+            if std::mem::take(&mut is_first) { Poll::Pending } else { Poll::Ready(()) }
+        });
+        yielded.await;
+        *ends.borrow_mut() += 1;
+        Result::Ok(())
+    };
+    let mut lock = store.lock("l").hold(async |it| finish(it.release().await?).await);
+    let mut lead = store.election("l").lead("v", async |it| finish(it.resign().await?).await);
+    (0..9).find_map(|_| poll_once(&mut lock)).unwrap().unwrap();
+    (0..9).find_map(|_| poll_once(&mut lead)).unwrap().unwrap();
+    assert_eq!(*ends.borrow(), 2);
 }
 
 /// REC-44

@@ -308,7 +308,7 @@ fn an_invalid_schedule_is_refused() {
     let with_job = |job| Schedule::every("a", second, job);
     for (schedule, text) in [
         (every(Duration::ZERO), "is zero"),
-        (every(Duration::from_micros(1500)), "no whole number"),
+        (every(Duration::from_micros(1500)), "not a whole number"),
         (every(Duration::from_millis(u64::MAX)), "never due"),
         (every(second).missed_runs(MissedRuns::UpTo(0)), "limit 1 to 1000"),
         (every(second).missed_runs(MissedRuns::UpTo(1001)), "limit 1 to 1000"),

@@ -22,6 +22,8 @@ pub(in crate::coordination) struct WaitQueueEntry {
     fence: Arc<Fence>,
     /// Whether the deletion of the key was requested. Reset if the request fails.
     deletion_requested: AtomicBool,
+    /// Whether the work of a role has released its guard, which is not a loss.
+    pub(in crate::coordination) released_by_work: AtomicBool,
 }
 
 impl WaitQueueEntry {
@@ -36,7 +38,9 @@ impl WaitQueueEntry {
     }
 
     pub(in crate::coordination) fn from_fence(fence: Fence) -> Self {
-        Self { fence: Arc::new(fence), deletion_requested: AtomicBool::new(false) }
+        let (deletion_requested, released_by_work) =
+            (AtomicBool::new(false), AtomicBool::new(false));
+        Self { fence: Arc::new(fence), deletion_requested, released_by_work }
     }
 
     /// Reads wait queues as this entry sees them. Fails if the entry is lost.

@@ -16,7 +16,7 @@
 //! | `kill-leader`, `kill-follower`, `kill-worker` | a process is dead until the recovery |
 //! | `pause-leader`, `pause-follower`, `pause-worker` | a process is suspended until the recovery |
 //! | `kill-replicas` | all replicas are killed, and return at once |
-//! | `stop-worker` | a worker stops in order, and returns after the recovery |
+//! | `stop-worker` | a worker stops gracefully, and returns after the recovery |
 //! | `fatal-job` | a job ends each worker that runs it, until it is a dead letter |
 //!
 //! The recovery from an event is complete when each shard and each running worker has a new write,

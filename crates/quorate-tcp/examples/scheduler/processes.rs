@@ -1,4 +1,4 @@
-//! Starts the service as a replica or as a worker. Both stop in order at the end of their input.
+//! Starts the service as a replica or as a worker. Both stop gracefully at the end of their input.
 
 use std::sync::Arc;
 use std::thread;

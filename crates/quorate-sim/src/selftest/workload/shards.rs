@@ -1,6 +1,6 @@
 //! Workers that share shards, in half of the runs with holders.
 //!
-//! While faults occur, each worker runs on a random endpoint for a while, and then stops in order
+//! While faults occur, each worker runs on a random endpoint for a while, and then stops gracefully
 //! or is dropped. The work of a shard writes its token, fails, or ignores the request to stop.
 //! After the faults, the workers stay until the shards are balanced.
 

@@ -208,7 +208,7 @@ impl Holder {
         drop(handler.finish(&into_job(job), &mut self.rng).await);
     }
 
-    /// Runs one worker after the other. Each one is stopped in order, or dropped.
+    /// Runs one worker after the other. Each one is stopped gracefully, or dropped.
     pub(super) async fn run_workers(mut self) {
         let clock = self.cluster.clock();
         while clock.now() < self.workload.until && !self.cluster.has_failed() {

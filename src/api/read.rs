@@ -302,7 +302,6 @@ impl RangeRead {
         self
     }
 
-    #[cfg(feature = "serde")]
     pub(super) fn skip_reserved(mut self) -> Self {
         self.query().skips_reserved = true;
         self

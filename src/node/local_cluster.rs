@@ -320,10 +320,10 @@ impl LocalCluster {
     /// client continues with the next member when its own is stopped or isolated.
     ///
     /// ```
-    /// use quorate::{Access, KeyRange, LocalCluster};
+    /// use quorate::{Access, LocalCluster};
     ///
     /// let cluster = LocalCluster::open(1).wait()?;
-    /// let access = Access::none().read_write(KeyRange::prefix("jobs/"));
+    /// let access = Access::none().queue("jobs");
     /// let worker = cluster.client("worker", access).wait()?;
     /// worker.queue("jobs").enqueue("resize").wait()?;
     /// assert!(worker.get("secret").wait().unwrap_err().is_permission_denied());

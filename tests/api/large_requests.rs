@@ -147,12 +147,14 @@ fn leases_are_listed_in_pages() {
 
 /// SEL-17
 #[test]
-fn a_lock_refuses_a_name_with_too_many_keys_below_it() {
+fn a_lock_in_etcds_layout_refuses_a_name_with_too_many_keys_below_it() {
     let (cluster, _) = filled(1);
     for store in [cluster.store_at(0), cluster.connect(&[0], "worker", Access::all())] {
         let session = store.session(Duration::from_secs(3600)).wait().unwrap();
-        let error = store.lock("jobs").acquire(&session).wait().unwrap_err();
+        let error = store.lock("jobs").etcd_layout().acquire(&session).wait().unwrap_err();
         assert!(error.is_too_large() && error.to_string().contains("65536"), "{error}");
-        assert!(store.election("jobs").campaign(&session, "a").wait().unwrap_err().is_too_large());
+        let election = store.election("jobs").etcd_layout();
+        assert!(election.campaign(&session, "a").wait().unwrap_err().is_too_large());
+        drop(store.lock("jobs").acquire(&session).wait().unwrap());
     }
 }

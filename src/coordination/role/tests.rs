@@ -173,7 +173,7 @@ fn work_that_releases_the_role_is_not_repeated() {
         });
         yielded.await;
         *ends.borrow_mut() += 1;
-        Result::Ok(())
+        Ok::<_, Error>(())
     };
     let mut lock = store.lock("l").hold(async |it| finish(it.release().await?).await);
     let mut lead = store.election("l").lead("v", async |it| finish(it.resign().await?).await);

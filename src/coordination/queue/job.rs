@@ -131,6 +131,9 @@ impl<T: ?Sized> Job<T> {
     }
 
     /// Returns whether the work should end soon: its worker stops, or the claim has ended.
+    ///
+    /// Work that ends early must [`release`](Self::release) the job. `Ok` alone acknowledges it,
+    /// and an error costs an attempt.
     pub fn is_stopping(&self) -> bool {
         self.stop.is_raised() || self.is_lost()
     }
@@ -387,7 +390,8 @@ impl Ack {
     /// Adds conditions, like [`Txn::when`].
     ///
     /// If a condition does not hold, the request changes nothing, and the claim continues.
-    /// [`TxnResponse::succeeded`] then returns `false`.
+    /// [`TxnResponse::succeeded`] then returns `false`. Check that in the work of a worker,
+    /// because `Ok` then acknowledges the job without the operations.
     pub fn when(mut self, conditions: impl IntoIterator<Item = Compare>) -> Self {
         self.call.txn = self.call.txn.when(conditions);
         self
@@ -396,6 +400,9 @@ impl Ack {
     /// Adds operations that commit only together with the ack, like [`Txn::then`].
     ///
     /// So they take effect exactly once, however often the job is delivered.
+    ///
+    /// The id of this job stays in use, so an enqueue with that id is a duplicate. To run the job
+    /// again later, [`postpone`](Job::postpone) it instead.
     pub fn then(mut self, ops: impl IntoOps) -> Self {
         self.call.txn = self.call.txn.then(ops);
         self

@@ -1,9 +1,9 @@
 //! The worker: a role that claims jobs, runs the work, and reports its results.
 
-use std::error::Error as StdError;
+use std::fmt::Display;
 use std::future::poll_fn;
-use std::panic::AssertUnwindSafe;
-use std::pin::{Pin, pin};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -24,9 +24,8 @@ use crate::error::{Error, Result};
 use crate::state_machine::queue::JobChange;
 use crate::sync::Mutex;
 
-const MAX_CONCURRENCY: usize = 16_384;
-
-type WorkFailure = Box<dyn StdError + Send + Sync>;
+/// Each idle slot has a watcher, and a client must have some left for other uses.
+const MAX_CONCURRENCY: usize = 4_096;
 
 impl<T: ?Sized + Send + Sync> Queue<T> {
     /// Claims one job after the other, and runs `work` for each one.
@@ -42,12 +41,13 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     /// attempt. So are all its jobs if the worker is dropped.
     ///
     /// Each job runs a clone of `work`. All jobs run in the task of the worker, which needs no
-    /// async runtime. So work that blocks its thread holds up the other jobs of this worker, and
-    /// cannot be dropped: run one worker on each thread, or await the blocking part on another
-    /// thread.
+    /// async runtime. So work that blocks its thread holds up the other jobs of this worker while
+    /// their time limits run, and cannot be dropped: run one worker on each thread, or await the
+    /// blocking part on another thread.
     ///
-    /// The error type of `work` is any error, such as `anyhow::Error`, or a `String`. The compiler
-    /// cannot infer it from `?` alone: end the closure with `anyhow::Ok(())`.
+    /// The error type of `work` is any error, such as `anyhow::Error`, or a `String`. The job
+    /// keeps its `{:#}` text. The compiler cannot infer the type from `?` alone: end the closure
+    /// with `anyhow::Ok(())`.
     ///
     /// # Errors
     ///
@@ -71,7 +71,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, F, E>, WorkerOptions>
     where
         F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
-        E: Into<Box<dyn StdError + Send + Sync>>,
+        E: Display,
     {
         let (queue, options) = (self.clone(), WorkerOptions::default());
         keep_role(&self.store, "worker", &self.name, options.clone(), move |tenure| {
@@ -92,7 +92,7 @@ impl Default for WorkerOptions {
 
 /// The options of a [worker](Queue::work).
 impl<F> RoleLoop<F, WorkerOptions> {
-    /// Sets how many jobs the worker runs at a time, from 1 to 16,384. The default is 1.
+    /// Sets how many jobs the worker runs at a time, from 1 to 4,096. The default is 1.
     ///
     /// The worker claims a job only when it can start it.
     pub fn concurrency(self, jobs: usize) -> Self {
@@ -109,7 +109,7 @@ impl<F> RoleLoop<F, WorkerOptions> {
 }
 
 /// Runs the slots of a worker with one session.
-async fn serve<T: ?Sized, E: Into<WorkFailure>>(
+async fn serve<T: ?Sized, E: Display>(
     queue: Queue<T>,
     (concurrency, options): (usize, ClaimOptions),
     tenure: Tenure,
@@ -148,7 +148,7 @@ struct Worker {
 
 impl Worker {
     /// Runs one job after the other, until the worker stops.
-    async fn run_slot<T: ?Sized, E: Into<WorkFailure>>(
+    async fn run_slot<T: ?Sized, E: Display>(
         &self,
         mut consumer: Consumer<T>,
         work: impl AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
@@ -166,7 +166,7 @@ impl Worker {
                 return Ok(());
             }
             let work = work.clone();
-            let work = async move { work(job).await.map_err(describe) };
+            let work = async move { work(job).await.map_err(|error| format!("{error:#}")) };
             finished = run_unless_lost(&held.0, work).await.map(|outcome| (held, outcome));
         }
     }
@@ -226,8 +226,8 @@ async fn run_unless_lost(
     claim: &HeldClaim,
     work: impl Future<Output = Result<(), String>>,
 ) -> Option<Result<(), String>> {
-    let (mut work, mut lost) = (pin!(AssertUnwindSafe(work).catch_unwind()), None);
-    poll_fn(|context| {
+    let (mut work, mut lost) = (Box::pin(AssertUnwindSafe(work).catch_unwind()), None);
+    let outcome = poll_fn(|context| {
         // Work that ends the claim itself continues after that.
         let is_lost = || !claim.is_ending() && claim.fence.is_lost();
         if is_lost() {
@@ -240,16 +240,10 @@ async fn run_unless_lost(
         let lost = (!claim.is_ending()).then(|| lost.get_or_insert_with(|| claim.fence.lost()));
         lost.map_or(Poll::Pending, |lost| Pin::new(lost).poll(context).map(|()| None))
     })
-    .await
-}
-
-/// Returns the text of an error, with the causes that the text lacks.
-fn describe(error: impl Into<WorkFailure>) -> String {
-    let error: WorkFailure = error.into();
-    let causes = std::iter::successors(error.source(), |cause| (*cause).source());
-    causes.map(ToString::to_string).fold(error.to_string(), |text, cause| {
-        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
-    })
+    .await;
+    // A destructor in the work must not end the other jobs either.
+    drop(catch_unwind(AssertUnwindSafe(|| drop(work))));
+    outcome
 }
 
 /// Releases a claim that has not ended, even if a task that the work has spawned keeps the job.

@@ -27,6 +27,7 @@ mod tests;
 mod timetable;
 mod wall_clock;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::SystemTime;
 
@@ -91,7 +92,14 @@ impl Schedules {
 
     /// Declares the given schedules, and then runs *all* schedules: see [`ScheduleRunner`].
     pub fn run(&self, schedules: impl IntoIterator<Item = Schedule>) -> ScheduleRunner {
-        ScheduleRunner::new(self, schedules.into_iter().map(|it| it.check(&self.store)).collect())
+        let mut names = BTreeSet::new();
+        let checked = schedules.into_iter().map(|schedule| match schedule.check(&self.store)? {
+            (name, _) if !names.insert(name.clone()) => {
+                Err(Error::invalid(format!("two schedules are named {name:?}: rename one of them")))
+            }
+            checked => Ok(checked),
+        });
+        ScheduleRunner::new(self, checked.collect())
     }
 
     /// Creates or changes a schedule. Returns `false` if it was already stored like this.

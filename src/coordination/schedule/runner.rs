@@ -46,6 +46,7 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 /// # Errors
 ///
 /// - the errors of [`Schedule`](super::Schedule), at once, if a given schedule is invalid
+/// - [`is_invalid`](Error::is_invalid) if two given schedules have the same name
 /// - [`is_permission_denied`](Error::is_permission_denied) without the
 ///   [access](crate::Access::schedules) to the schedules
 /// - [`is_closed`](Error::is_closed) or [`is_halted`](Error::is_halted) when the node ends

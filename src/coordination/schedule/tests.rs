@@ -322,6 +322,8 @@ fn an_invalid_schedule_is_refused() {
         let error = poll_once(&mut bench.schedules.run([schedule])).unwrap().unwrap_err();
         assert!(error.is_invalid() && error.to_string().contains(text), "{error}");
     }
+    let mut twice = bench.schedules.run([every(second), every(2 * second)]);
+    assert!(poll_once(&mut twice).unwrap().unwrap_err().is_invalid());
     assert_eq!(bench.take_writes(), 0);
 }
 

@@ -51,7 +51,7 @@ pub(super) async fn serve<E: fmt::Display>(
     let steps = poll_fn(move |context| {
         if stop.as_mut().poll(context).is_ready() {
             // Leave first, so that the others take each shard as soon as it is released.
-            (worker.registration, worker.is_outdated) = (None, true);
+            (worker.registration, worker.plan, worker.is_outdated) = (None, None, true);
         }
         worker.poll_events(context)?;
         let has_reconciled = std::mem::take(&mut worker.is_outdated);
@@ -74,6 +74,12 @@ pub(super) async fn serve<E: fmt::Display>(
     run_fenced(&shards.store, steps).await
 }
 
+/// For each shard, the lease and the token of its owner, and whether this worker should own it.
+struct ShardPlan {
+    owners: Vec<Option<(LeaseId, Revision)>>,
+    is_assigned: Vec<bool>,
+}
+
 struct ShardWorker {
     store: Store,
     keys: ShardKeys,
@@ -83,6 +89,8 @@ struct ShardWorker {
     /// `None` after a stop.
     registration: Option<LockGuard>,
     mirror: DirectoryMirror,
+    /// `None` after the mirror or the registration has changed. Failing work must not recompute it.
+    plan: Option<ShardPlan>,
     slots: Vec<Option<ShardSlot>>,
     /// Whether something has happened since the last call of `reconcile`.
     is_outdated: bool,
@@ -128,6 +136,7 @@ impl ShardWorker {
             grace: tenure.grace,
             registration: Some(registration),
             mirror,
+            plan: None,
             is_outdated: true,
             write: None,
             awaited_revision: Revision::default(),
@@ -161,7 +170,7 @@ impl ShardWorker {
         }
         while let Poll::Ready(changed) = self.mirror.poll_item(context) {
             changed?;
-            self.is_outdated = true;
+            (self.plan, self.is_outdated) = (None, true);
         }
         if let Some((_, timer)) = &mut self.timer
             && let Poll::Ready(expired) = Pin::new(timer).poll(context)
@@ -175,12 +184,10 @@ impl ShardWorker {
     /// Stops, releases and claims shards. Returns the work to start.
     fn reconcile(&mut self) -> Result<Vec<ShardRun>> {
         let (now, lease) = (self.store.now(), self.session_ref.lease());
-        let owners: Vec<Option<(LeaseId, Revision)>> = (self.keys.read_owners(&self.mirror).iter())
-            .map(|owner| owner.map(|kv| (kv.lease(), kv.create_revision())))
-            .collect();
-        let is_assigned = self.own_assignment(&owners)?;
+        let ShardPlan { owners, is_assigned } =
+            self.plan.take().map_or_else(|| self.new_plan(), Ok)?;
         let (mut runs, mut releases, mut claims) = (Vec::new(), Vec::new(), Vec::new());
-        for (index, owner) in owners.into_iter().enumerate() {
+        for (index, owner) in owners.iter().enumerate() {
             let token = owner.filter(|owner| owner.0 == lease).map(|owner| owner.1);
             if let (None, Some(token)) = (&self.slots[index], token) {
                 let (session_ref, key) = (self.session_ref.clone(), self.keys.owner(index));
@@ -213,7 +220,15 @@ impl ShardWorker {
             self.write = txn.map(|txn| (txn, revision));
         }
         self.set_timer(now);
+        self.plan = Some(ShardPlan { owners, is_assigned });
         Ok(runs)
+    }
+
+    fn new_plan(&self) -> Result<ShardPlan> {
+        let owners: Vec<_> = (self.keys.read_owners(&self.mirror).iter())
+            .map(|owner| owner.map(|kv| (kv.lease(), kv.create_revision())))
+            .collect();
+        Ok(ShardPlan { is_assigned: self.own_assignment(&owners)?, owners })
     }
 
     /// Returns for each shard whether this worker should own it. Fails if it is not registered.

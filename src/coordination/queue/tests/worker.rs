@@ -68,7 +68,32 @@ fn a_worker_claims_only_what_it_starts_and_drops_work_after_its_time_limit() {
 
 /// JOB-8
 #[test]
-fn an_orderly_stop_lets_jobs_finish_and_costs_no_attempt() {
+fn a_worker_outlasts_a_panic_in_work_that_it_drops() {
+    struct PanicOnDrop;
+    impl Drop for PanicOnDrop {
+        fn drop(&mut self) {
+            std::panic::resume_unwind(Box::new("a bug in a destructor"));
+        }
+    }
+    let (node, queue, _session) = open_queue();
+    ["a", "b"].into_iter().for_each(|id| enqueue(&queue, id));
+    let worker = queue.work(async |job| {
+        if job.id() == "a" {
+            let _guard = PanicOnDrop;
+            pending::<()>().await;
+        }
+        Ok::<_, Box<dyn std::error::Error>>(())
+    });
+    let mut worker = worker.ttl(LONG_TTL).time_limit(SECOND).max_attempts(1);
+    assert!(run(&node, &mut worker).is_none());
+    node.tick(2 * SECOND);
+    assert!(run(&node, &mut worker).is_none());
+    assert_eq!(["a", "b"].map(|id| state(&queue, id).0), [JobState::Dead, JobState::Done]);
+}
+
+/// JOB-8
+#[test]
+fn a_graceful_stop_lets_jobs_finish_and_costs_no_attempt() {
     let (node, queue, _session) = open_queue();
     ["polite", "slow", "unstarted"].into_iter().for_each(|id| enqueue(&queue, id));
     let kept = RefCell::new(None);

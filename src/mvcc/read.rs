@@ -4,11 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::KeyValue;
-use super::index::{IndexReplaced, KeyIndex, WalkRange};
+use super::index::{KeyIndex, WalkRange};
 use super::pins::RevisionPin;
 use super::query::{Query, RangePage};
 use super::scan::RangeScan;
-use super::view::{MvccView, ReadError};
 use crate::error::Result;
 use crate::ids::Revision;
 use crate::mvcc::KeyRange;
@@ -59,23 +58,6 @@ impl MvccReader {
     /// Runs a range query at once. [`LongRead`](super::LongRead) runs it in steps.
     pub fn query(&self, query: &Query) -> Result<RangePage> {
         Ok(self.index.read(query.at, |at| RangeScan::run(&self.index, query, at))?.1)
-    }
-
-    /// Runs several reads on the newest state.
-    ///
-    /// Calls `run` again if a compaction or a replacement of the content interferes.
-    pub fn view<T>(&self, run: impl Fn(&MvccView<'_>) -> Result<T, ReadError>) -> Result<T> {
-        let read = |at| {
-            let compacted = self.index.compacted();
-            let found = match run(&MvccView::new(&self.index, at, compacted)) {
-                Ok(found) => Ok(found),
-                Err(ReadError::Unreadable(error)) => Err(error),
-                Err(ReadError::Replaced) => return Err(IndexReplaced),
-            };
-            // A read of an older revision may have missed records that were discarded meanwhile.
-            if self.index.compacted() == compacted { Ok(found) } else { Err(IndexReplaced) }
-        };
-        self.index.read(None, read)?.1
     }
 
     /// Pins `at`, or the newest revision, for a read that takes several calls.

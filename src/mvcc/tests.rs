@@ -400,34 +400,6 @@ fn empty_leaves_are_merged() {
     assert!(before > 10 && after < 3, "{before} leaves, then {after}");
 }
 
-/// KV-2: A read of an older revision fails if its records are freed while the view exists.
-#[test]
-fn a_view_of_an_old_revision_is_complete_or_fails() {
-    let mut mvcc = Mvcc::new();
-    for round in 0..2_u8 {
-        for number in 0..200 {
-            mvcc.begin().put(&key(number), &[round], LeaseId::new(0));
-        }
-    }
-    mvcc.publish();
-    let (reader, at) = (mvcc.reader(), Some(Revision::new(201)));
-    let mvcc = std::cell::RefCell::new(mvcc);
-    let result = reader.view(|view| {
-        view.resolve_revision(at).map_err(ReadError::Unreadable)?;
-        let mut mvcc = mvcc.borrow_mut();
-        if mvcc.compacted().is_none() {
-            mvcc.compact(Revision::new(401)).unwrap();
-            while mvcc.collect_garbage(GcLimits {
-                work: usize::MAX,
-                max_pinned_revisions: 0,
-                oldest_watched: None,
-            }) {}
-        }
-        view.query(&Query { at, ..Query::new(KeyRange::all()) })
-    });
-    assert!(result.unwrap_err().is_compacted());
-}
-
 /// CMP-8: After a replacement, a pin whose revision is gone fails to read and does not delay GC.
 #[test]
 fn a_pin_without_its_revision_does_not_delay_gc() {

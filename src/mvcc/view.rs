@@ -67,12 +67,6 @@ impl<'a> MvccView<'a> {
         self.index.get(key, self.at).map(KeyValue::new)
     }
 
-    /// Returns the key if it was live at `at`, or at the oldest revision if `at` is compacted.
-    pub fn get_since(&self, key: &[u8], at: Revision) -> Option<KeyValue> {
-        let at = at.max(self.compacted.unwrap_or_default()).min(self.at);
-        self.index.get(key, at).map(KeyValue::new)
-    }
-
     /// Runs a query on this state or on an older one.
     pub fn query(&self, query: &Query) -> Result<RangePage, ReadError> {
         let at = self.resolve_revision(query.at).map_err(ReadError::Unreadable)?;

@@ -10,7 +10,7 @@ use crate::api::call::{
     Call, CallContext, FromResponse, LazyCall, MethodCall, PlainMethod, impl_call, on_response,
 };
 use crate::api::kv::{encode_command, write_error};
-use crate::api::{KeyRange, Session, SessionRef, Store, map_missing_lease, run_fenced};
+use crate::api::{KeyRange, RangeRead, Session, SessionRef, Store, map_missing_lease, run_fenced};
 use crate::backend::{Lookup, Request};
 use crate::coordination::role::StopSignal;
 use crate::error::{Error, Result};
@@ -201,7 +201,7 @@ impl<T: ?Sized> Consumer<T> {
     /// Waits for a job, and claims it.
     pub(super) async fn next(&mut self, context: &CallContext) -> Result<Job<T>> {
         loop {
-            if !self.expects_job {
+            if !self.expects_job && !self.has_local_job() {
                 let wait = Request::lookup(Lookup::AwaitJob(self.command.queue.clone()));
                 context.store.start(wait, Duration::MAX)?.await?;
             }
@@ -211,11 +211,21 @@ impl<T: ?Sized> Consumer<T> {
         }
     }
 
+    fn count_ready(&self) -> RangeRead {
+        let (store, ready) = (&self.queue.store, JobPart::State(JobState::Ready));
+        let ready = store.scope().strip_key(&ready.prefix(&self.command.queue));
+        store.range(KeyRange::prefix(ready)).count_only()
+    }
+
+    /// Returns whether this process has a ready job in its memory, which saves a request.
+    fn has_local_job(&self) -> bool {
+        let (store, count) = (&self.queue.store, self.count_ready().serializable());
+        let read = Call::new(store, async move |context| context.run(count).await);
+        store.read_now(read).is_some_and(|read| read.is_ok_and(|ready| ready.count > 0))
+    }
+
     async fn try_next(&mut self, context: &CallContext) -> Result<Option<Job<T>>> {
-        let store = &context.store;
-        let ready = JobPart::State(JobState::Ready).prefix(&self.command.queue);
-        let ready = KeyRange::prefix(store.scope().strip_key(&ready));
-        self.expects_job = context.run(store.range(ready).count_only()).await?.count > 0;
+        self.expects_job = context.run(self.count_ready()).await?.count > 0;
         while self.expects_job {
             if let Some(job) = self.claim(context).await? {
                 return Ok(Some(job));

@@ -13,7 +13,6 @@ use crate::api::call::{Call, CallContext, Notice};
 use crate::api::{KeyAge, KeyDeletion, SessionRef, Store};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::Revision;
-use crate::sync::atomic::Ordering;
 
 /// The ownership of a [`Lock`](crate::lock::Lock), of an [`RwLock`](crate::lock::RwLock), or of a
 /// permit of a [`Semaphore`](crate::lock::Semaphore).
@@ -84,7 +83,7 @@ impl LockGuard {
         over: Notice,
         work: impl Future<Output = T>,
     ) -> Result<T> {
-        let is_released = || self.entry.released_by_work.load(Ordering::SeqCst);
+        let is_released = || self.entry.is_released_by_work();
         let over = async {
             over.await;
             if is_released() {
@@ -96,6 +95,11 @@ impl LockGuard {
             Ok(output) => Ok(output),
             Err(()) => Err(Error::new(ErrorKind::Lost, "a candidate with a higher priority waits")),
         }
+    }
+
+    /// Returns whether this is the guard [for the work](Self::for_work) of a role.
+    pub(super) fn is_of_work(&self) -> bool {
+        self.stop.is_some()
     }
 
     pub(super) fn entry(&self) -> &Arc<WaitQueueEntry> {
@@ -208,8 +212,8 @@ impl LockGuard {
 
     /// See [`release`](Self::release).
     pub(super) async fn leave(self, context: &CallContext) -> Result<bool> {
-        if self.stop.is_some() && !self.is_lost() {
-            self.entry.released_by_work.store(true, Ordering::SeqCst);
+        if self.is_of_work() {
+            self.entry.mark_released_by_work();
         }
         leave(Arc::clone(&self.entry), Some(self), context).await
     }

@@ -253,6 +253,7 @@ async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
         assert_eq!(started.load(Ordering::SeqCst), attempts);
     }
     store.delete(&b"\xffz"[..]).await?;
+    put_reserved_keys(&store).await?;
     let inside = sizes.range(KeyRange::prefix(&b"\xffquorate/"[..])).await.unwrap_err();
     assert!(inside.is_undecodable(), "{inside}");
 

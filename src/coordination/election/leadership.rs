@@ -99,8 +99,13 @@ impl Leadership {
     /// The errors of [`Put`](crate::kv::Put) that do not concern keys. After an error, or if a
     /// pending call is dropped, the candidate resigns in the background.
     pub fn resign(&self) -> Call<bool> {
-        let entry = Arc::clone(self.guard.entry());
-        Call::new(&self.queue.store, async move |context| leave(entry, None, &context).await)
+        let (entry, is_of_work) = (Arc::clone(self.guard.entry()), self.guard.is_of_work());
+        Call::new(&self.queue.store, async move |context| {
+            if is_of_work {
+                entry.mark_released_by_work();
+            }
+            leave(entry, None, &context).await
+        })
     }
 
     /// Waits until a candidate with a higher priority enters, or the leadership is lost.

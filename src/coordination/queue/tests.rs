@@ -240,8 +240,6 @@ fn a_claim_with_an_unknown_outcome_is_released_and_no_other() {
     node.set_mode(FakeMode::Hold);
     let mut claim = queue.claim(&session);
     assert!(poll_once(&mut claim).is_none());
-    node.respond();
-    assert!(poll_once(&mut claim).is_none());
     node.set_response(FakeResponse::UnknownOutcome);
     node.respond();
     assert!(poll_once(&mut claim).unwrap().is_err());

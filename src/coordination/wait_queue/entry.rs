@@ -23,7 +23,7 @@ pub(in crate::coordination) struct WaitQueueEntry {
     /// Whether the deletion of the key was requested. Reset if the request fails.
     deletion_requested: AtomicBool,
     /// Whether the work of a role has released its guard, which is not a loss.
-    pub(in crate::coordination) released_by_work: AtomicBool,
+    released_by_work: AtomicBool,
 }
 
 impl WaitQueueEntry {
@@ -62,6 +62,17 @@ impl WaitQueueEntry {
     pub(in crate::coordination) fn mark_deleted(&self) {
         self.mark_removed();
         self.deletion_requested.store(true, Ordering::SeqCst);
+    }
+
+    /// Records that the work of a role is about to leave, unless it has lost the entry before.
+    pub(in crate::coordination) fn mark_released_by_work(&self) {
+        if !self.is_lost() {
+            self.released_by_work.store(true, Ordering::SeqCst);
+        }
+    }
+
+    pub(in crate::coordination) fn is_released_by_work(&self) -> bool {
+        self.released_by_work.load(Ordering::SeqCst)
     }
 
     /// Marks the entry as lost and deletes its key in the background.

@@ -42,9 +42,6 @@ fn the_job_of_a_dropped_claim_returns_to_its_position() {
         let (scenario, queue, session) = Scenario::with_jobs();
         let before = queue.store().header().unwrap().revision;
         let mut claim = queue.claim(&session);
-        // The first poll asks for a ready job, and the second one writes.
-        assert!(poll_once(&mut claim).is_pending());
-        scenario.run(CLEANUP);
         assert!(poll_once(&mut claim).is_pending());
         scenario.run(dropped_after);
         drop(claim);
@@ -63,7 +60,6 @@ fn a_loop_that_drops_each_pending_claim_loses_no_job() {
         let mut claim = queue.claim(&session);
         assert!(poll_once(&mut claim).is_pending());
         scenario.run(Duration::from_millis(1));
-        assert!(poll_once(&mut claim).is_pending());
     }
     scenario.run(CLEANUP);
     scenario.assert_untouched("after the loop");

@@ -14,9 +14,6 @@ fn boxed<T>(
     Box::pin(async { call.await.map(drop) })
 }
 
-/// The position of the claim in [`WRITES`]. It waits for a job before it writes.
-const CLAIM: usize = 8;
-
 const WRITES: [FencedWrite; 13] = [
     |store, _| boxed(store.put("k", "2")),
     |store, _| boxed(store.delete("k")),
@@ -47,10 +44,6 @@ fn the_cluster_checks_every_fence_of_every_write() {
             node.set_mode(FakeMode::Hold);
             let mut late = write(guards[0].store(), &session);
             assert!(poll_once(&mut late).is_none(), "write {number}");
-            if number == CLAIM {
-                node.respond();
-                assert!(poll_once(&mut late).is_none());
-            }
             let requests = node.take_held();
             node.set_mode(FakeMode::RespondAtOnce);
             let deleted = store.delete(guards[lost].key().clone()).wait().unwrap();

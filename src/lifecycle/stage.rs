@@ -67,6 +67,10 @@ impl<'a> StageHandler<'a> {
 
     fn drop_replica(&mut self, end: ReplicaEnd) -> Result<()> {
         match self.healing.on_replica_ended(self.node, end) {
+            // A cluster that has not opened may give way to another one, and never answer again.
+            Ok(SearchCause::Removed) if !(self.stage.has_state() && self.node.cx.is_open) => {
+                self.search(self.cause_without_data())
+            }
             Ok(cause) => self.search(cause),
             Err(error) if error.is_removed() => {
                 self.enter(Stage::Halted(MemberState::Removed, error))
@@ -102,8 +106,7 @@ impl<'a> StageHandler<'a> {
     fn create(&mut self, member: NewMember) -> Result<()> {
         let directory = match &*self.stage {
             Stage::Searching(directory) => directory.clone(),
-            stage if stage.has_state() => self.unused_directory(SearchCause::Unopened),
-            _ => self.unused_directory(SearchCause::Empty),
+            _ => self.unused_directory(self.cause_without_data()),
         };
         self.enter(Stage::Creating(Box::new(Creation::new(member, directory))))
     }
@@ -126,6 +129,11 @@ impl<'a> StageHandler<'a> {
             Err(error) => creation.fail(&mut self.node.cx, error)?,
         };
         Ok(())
+    }
+
+    /// Returns why a member that has no data of an open cluster needs a new id.
+    fn cause_without_data(&self) -> SearchCause {
+        if self.stage.has_state() { SearchCause::Unopened } else { SearchCause::Empty }
     }
 
     fn unused_directory(&self, cause: SearchCause) -> UnusedDirectory {

@@ -43,9 +43,12 @@ impl NodeView<'_> {
     /// Returns whether this node has no data, and no leader that is about to send it some.
     ///
     /// A member that has never received a snapshot has acknowledged nothing, so it is empty too.
+    /// So is a node that has left a cluster before it opened.
     pub(super) fn is_empty(&self) -> bool {
         match self.stage {
-            Stage::Searching(directory) => directory.cause == SearchCause::Empty,
+            Stage::Searching(directory) => {
+                matches!(directory.cause, SearchCause::Empty | SearchCause::Unopened)
+            }
             Stage::Creating(_) | Stage::Halted(..) => false,
             Stage::Member(_) => !self.stage.has_state() && !self.cx.has_contact(),
         }

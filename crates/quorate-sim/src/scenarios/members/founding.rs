@@ -103,6 +103,36 @@ fn several_founders_end_in_one_cluster() {
     }
 }
 
+/// BST-20. `b` is a learner of the founder `a`, with or without its first snapshot.
+#[test]
+fn a_member_that_an_unopened_cluster_has_removed_joins_another_cluster() {
+    for has_state in [false, true] {
+        let it = MemberScenario::unfounded(5, |config| config.remove_after(ELECTION * 5));
+        it.configure("b", |config| config.may_vote(false)).unwrap();
+        it.restart("b");
+        let separate = |one: &str, others: &[&str]| {
+            others.iter().try_for_each(|other| it.cut(one, other).and(it.cut(other, one))).unwrap();
+        };
+        let split = || ["a", "b"].into_iter().for_each(|name| separate(name, &["c", "d", "e"]));
+        let is_member = || it.satisfies("b", |core| core.inspect().is_some());
+        split();
+        ["a", "c"].into_iter().for_each(|name| it.found_at(name).unwrap());
+        it.wait_until(|| is_member() && (!has_state || it.list("b").members.len() == 2));
+        it.isolate("b").unwrap();
+        it.wait_until(|| it.list("a").members.len() == 1);
+        it.heal();
+        split();
+        it.wait_until(|| !is_member());
+
+        it.heal();
+        it.isolate("b").unwrap();
+        it.await_ready("a c d e");
+        it.heal();
+        it.await_ready("b");
+        assert_eq!(it.cluster_of("b"), it.cluster_of("c"));
+    }
+}
+
 /// BST-20
 #[test]
 fn two_clusters_with_half_of_the_replicas_each_report_the_remedy() {

@@ -123,7 +123,20 @@ impl Operator {
             let twin = world.nodes[position].id;
             is_idle(world) && world.has_quorum_of(|it| it.id != twin && !it.is_damaged)
         };
-        while !may_stop(&self.world()) && self.wipe_halted().await.is_some() {}
+        // A member never finds damage in a file that it does not read, so the operator wipes it.
+        let damaged = |world: &World| {
+            let has_spare = is_idle(world) && world.has_quorum_of(|it| !it.is_damaged);
+            let is_other = |it: &SimNode| it.name != TWIN_MACHINE && it.can_run();
+            let node = world.nodes.iter().find(|it| has_spare && it.is_damaged && is_other(it));
+            node.map(|it| it.name.clone())
+        };
+        while !may_stop(&self.world()) {
+            let name = damaged(&self.world());
+            name.map_or(Some(()), |name| self.restart_empty(&name))?;
+            if self.wipe_halted().await.is_none() {
+                break;
+            }
+        }
         self.cluster.wipe(TWIN_MACHINE).and_then(|()| self.cluster.switch_off(TWIN_MACHINE)).ok()
     }
 

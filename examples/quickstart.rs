@@ -10,8 +10,9 @@
 //!
 //! 1. Every regular file under DIR becomes a key. The key is its path, and the value its content.
 //!    32 callers put the files through all three members.
-//! 2. Halfway through the import, the leader is dropped without warning. The others elect a new
-//!    leader, and its callers use the next member.
+//! 2. Halfway through the import, the leader is dropped without warning. As after the crash of a
+//!    process, the network reports that it is gone. So the others elect a new leader at once, and
+//!    its callers use the next member. A machine that vanishes would cost an election timeout.
 //! 3. The lost member is opened again and catches up.
 //! 4. All keys are read from every member and compared with the files.
 #![allow(
@@ -117,7 +118,10 @@ fn import(files: &BTreeMap<Vec<u8>, Vec<u8>>, nodes: &mut Vec<Node>) -> Result<u
         results.iter().take(all.len() / 2).collect::<quorate::Result<()>>()?;
         let leads = |node: &Node| node.status().raft.role == Role::Leader;
         let leader = nodes.iter().position(leads).unwrap_or_default();
-        println!("halfway: dropping {} without warning", NAMES[leader]);
+        println!(
+            "halfway: dropping {} without warning, which closes its connections",
+            NAMES[leader]
+        );
         let started = Instant::now();
         drop(nodes.remove(leader));
         catch_up(&nodes[0].store())?;

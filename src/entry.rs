@@ -107,6 +107,16 @@ impl ConfState {
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.voters.contains(&id) || self.voters_outgoing.contains(&id)
     }
+
+    /// Returns whether the members that `counts` selects are a quorum.
+    ///
+    /// A joint configuration requires a majority of both the old and the new voters.
+    pub fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let is_majority =
+            |voters: &[NodeId]| voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2;
+        is_majority(&self.voters)
+            && (self.voters_outgoing.is_empty() || is_majority(&self.voters_outgoing))
+    }
 }
 
 /// One step of a configuration change. Several steps go through a joint configuration.

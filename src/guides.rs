@@ -46,7 +46,7 @@ guides! {
     kubernetes "kubernetes" "the-service";
     life_of_a_member "life-of-a-member" "healing" "voters-and-standbys";
     locks_and_elections "locks-and-elections" "guarantees-and-their-limits" "keeping-a-role"
-        "sessions";
+        "sessions" "takeover-after-a-crash";
     metrics "metrics" "log-events";
     operations "operations" "back-up-and-restore" "diverged-members" "full-disk" "lost-quorum"
         "lost-values" "sizing";

@@ -28,8 +28,8 @@ pub use crate::node::driver::{
     stuck_worker_error,
 };
 pub use crate::remote::{
-    ACKNOWLEDGE_ALL, Client, ClientFrame, ClientHost, ClientTick, LinkStream, MAX_WINDOW_BYTES,
-    MemberFrame, MemberMessage, RelayedWrite, whole_frame,
+    ACKNOWLEDGE_ALL, Client, ClientFrame, ClientHost, ClientTick, LinkIdentity, LinkStream,
+    MAX_WINDOW_BYTES, MemberFrame, MemberMessage, RelayedWrite, whole_frame,
 };
 pub use crate::replication::consensus::{Consensus, ConsensusInit, RaftRole, Ticket};
 pub use crate::replication::envelope::{

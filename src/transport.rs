@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use bytes::Bytes;
 
@@ -208,6 +209,8 @@ pub(crate) trait EnvelopeReceiver: Send + Sync {
 
     fn report_unreachable(&self, peer: NodeId);
 
+    fn report_gone(&self, peer: NodeId, ended_at: Instant);
+
     fn deliver_from(&self, name: &str, address: &str, message: Bytes) -> Result<()>;
 
     fn report_nodes(&self, address: &str, nodes: usize);
@@ -339,6 +342,33 @@ impl Inbox {
     pub fn report_unreachable(&self, peer: NodeId) {
         if let Some(node) = self.receiver.upgrade() {
             node.report_unreachable(peer);
+        }
+    }
+
+    /// Reports that a peer is gone: its connection has ended, and a new one was refused.
+    ///
+    /// The kernel does both when a process dies. The members then replace a dead leader at once,
+    /// and end the sessions that [end on a crash](crate::lease::OpenSession::end_on_crash). Without
+    /// these reports, they wait for their timeouts.
+    ///
+    /// `ended_at` is when the connection ended. With it, the node does not blame a later process of
+    /// the peer. Call this for each refused attempt until the peer is connected again. A timeout, a
+    /// single reset, and a peer that was never connected are no such evidence. A false report
+    /// endangers no data, and deposes no leader that a majority can hear.
+    ///
+    /// ```no_run
+    /// # use std::{io, net::TcpStream, time::Instant};
+    /// # fn example(inbox: quorate::Inbox, peer: quorate::Peer) {
+    /// let ended_at = Instant::now(); // the connection has just ended
+    /// let attempt = TcpStream::connect(&peer.address);
+    /// if attempt.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+    ///     inbox.report_gone(peer.id, ended_at);
+    /// }
+    /// # }
+    /// ```
+    pub fn report_gone(&self, peer: NodeId, ended_at: Instant) {
+        if let Some(node) = self.receiver.upgrade() {
+            node.report_gone(peer, ended_at);
         }
     }
 

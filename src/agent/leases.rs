@@ -40,8 +40,8 @@ pub enum LeaseWrite {
     Renewals(Vec<u64>),
     /// Deletes a key that has no holder any more. Contains the encoded command.
     Deletion(Bytes),
-    /// Grants a lease to manage, or renews the existing lease `adopted`.
-    Opening { caller: RequestId, requested_at: Instant, adopted: Option<LeaseId>, scope: Bytes },
+    /// Grants a lease to manage, or renews an adopted one. The payload of `opening` is taken.
+    Opening { caller: RequestId, requested_at: Instant, opening: Box<LeaseOpening> },
 }
 
 /// The caller or the managed lease that receives the result of a renewal.
@@ -141,7 +141,7 @@ impl LeaseAgent {
         cx: &mut impl AgentContext,
         writes: &mut PendingWrites,
         request_id: RequestId,
-        opening: LeaseOpening,
+        mut opening: LeaseOpening,
         deadline: Instant,
     ) {
         self.process_releases(cx, writes);
@@ -155,9 +155,8 @@ impl LeaseAgent {
             return cx
                 .respond(request_id, Response::Failed(Error::new(ErrorKind::Overloaded, text)));
         }
-        let LeaseOpening { payload, adopted, scope } = opening;
-        let write =
-            LeaseWrite::Opening { caller: request_id, requested_at: cx.now(), adopted, scope };
+        let (payload, opening) = (std::mem::take(&mut opening.payload), Box::new(opening));
+        let write = LeaseWrite::Opening { caller: request_id, requested_at: cx.now(), opening };
         if let Err(error) = writes.push(cx, WriteOwner::Lease(write), payload, deadline) {
             self.managed.free_slot();
             cx.respond(request_id, Response::Failed(error));
@@ -288,7 +287,7 @@ impl LeaseAgent {
                 cx.count(AgentEvent::Deletion);
                 self.deletions.finish(deletion, matches!(response, Response::Applied(_)));
             }
-            LeaseWrite::Opening { caller, requested_at, adopted, scope } => {
+            LeaseWrite::Opening { caller, requested_at, opening } => {
                 self.managed.free_slot();
                 let response = match response {
                     // The node is closing, and the caller never received the lease. Let it expire.
@@ -296,7 +295,7 @@ impl LeaseAgent {
                         Response::Failed(closing_error().with_unknown_outcome())
                     }
                     Response::Applied(response) => {
-                        Response::Opened(self.manage(response, adopted, scope, requested_at))
+                        Response::Opened(self.manage(response, *opening, requested_at))
                     }
                     other => other,
                 };
@@ -309,13 +308,12 @@ impl LeaseAgent {
     fn manage(
         &mut self,
         response: CommandResponse,
-        adopted: Option<LeaseId>,
-        scope: Bytes,
+        LeaseOpening { adopted, scope, is_tied, .. }: LeaseOpening,
         requested_at: Instant,
     ) -> LeaseOpened {
         let (id, terms) = match (response, adopted) {
             (CommandResponse::Granted { lease, ttl, granted_at }, None) => {
-                (lease, Some(LeaseTerms { ttl, granted_at, scope }))
+                (lease, Some(LeaseTerms { ttl, granted_at, scope, is_tied }))
             }
             (CommandResponse::Renewed(mut renewed), Some(lease)) => {
                 (lease, renewed.pop().flatten())

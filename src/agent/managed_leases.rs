@@ -100,7 +100,8 @@ impl ManagedLeases {
         let (number, ttl) = (self.last_number, Duration::from_millis(lease.ttl));
         let key = ManagedLeaseId { lease: id, grant_index: lease.granted_at, number };
         let deadline = deadline(requested_at, ttl);
-        let managed = ManagedLease::new(key, lease.scope, ttl, deadline, releases);
+        let mut managed = ManagedLease::new(key, lease.scope, ttl, deadline, releases);
+        managed.is_tied = lease.is_tied;
         let managed = Arc::new(managed);
         let next_due = self.next_renewal(&managed, requested_at);
         self.leases.insert((id, number), (Arc::clone(&managed), next_due));

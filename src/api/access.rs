@@ -277,6 +277,8 @@ impl Access {
             | Command::ChangeMembers(_)
             | Command::FinishChange { .. }
             | Command::OpenOrigin { .. }
+            | Command::ProcessGone { .. }
+            | Command::ProcessConnected { .. }
             | Command::Tick { .. }
             | Command::CheckState
             | Command::Continue => Err(self.denied("act as a member")),

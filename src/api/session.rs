@@ -69,13 +69,14 @@ impl_call!(OpenSession -> Session);
 pub(crate) struct OpenMethod {
     ttl: Duration,
     adopted: Option<LeaseId>,
+    is_tied: bool,
     /// The deadline of the call, after it has started.
     deadline: crate::time::Instant,
 }
 
 impl OpenMethod {
     pub(crate) fn new(ttl: Duration) -> Self {
-        Self { ttl, adopted: None, deadline: crate::time::Instant::default() }
+        Self { ttl, adopted: None, is_tied: false, deadline: crate::time::Instant::default() }
     }
 }
 
@@ -94,8 +95,44 @@ impl OpenSession {
     /// lock that the old process held or waited for never completes. To continue a leadership, use
     /// [`Election::resume`](crate::election::Election::resume). For all other types with a wait
     /// queue, delete the old key first, or revoke the lease instead of adopting it.
+    ///
+    /// The request fails with [`is_invalid`](crate::Error::is_invalid) if the lease
+    /// [ends on a crash](Self::end_on_crash).
     pub fn lease(mut self, id: LeaseId) -> Self {
         self.call.method_mut().adopted = Some(id);
+        self
+    }
+
+    /// Ends the session as soon as the cluster sees that this process is gone.
+    ///
+    /// When a process dies, its kernel closes its connections and refuses new ones. Its locks, jobs
+    /// and shards are then free long before the TTL has passed:
+    ///
+    /// - On a member, the session ends when a majority of the voters
+    ///   [has that evidence](crate::Inbox::report_gone), or when the member has started again.
+    /// - On a client, it ends a third of an election timeout after the client's side has closed its
+    ///   connection, unless the cluster has recorded a new connection by then. The failure of its
+    ///   member does not end the session. The client no longer moves to balance the members.
+    ///
+    /// A process that is paused, or whose machine vanishes, still keeps the session for its TTL.
+    ///
+    /// **A firewall or a proxy can fake the evidence, so the session can end at any time while this
+    /// process runs.** [Fenced writes](crate::lock::LockGuard::store) and tokens stay safe. But
+    /// [`Session::valid_until`] and the same method of guards never return a time in the future.
+    /// Do not use this option if only the deadline keeps two holders from acting at the same time.
+    ///
+    /// The option is part of the lease, which cannot be [adopted](Self::lease).
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let session = store.session(std::time::Duration::from_secs(10)).end_on_crash().await?;
+    /// let guard = store.lock("stock").acquire(&session).await?;
+    /// guard.store().put("shoes", "41").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn end_on_crash(mut self) -> Self {
+        self.call.method_mut().is_tied = true;
         self
     }
 }
@@ -109,15 +146,20 @@ impl Method for OpenMethod {
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let store = context.store;
         self.deadline = store.now().after(context.effective_timeout());
-        let (adopted, scope) = (self.adopted, store.scope().lease_scope());
+        let (adopted, is_tied, scope) = (self.adopted, self.is_tied, store.scope().lease_scope());
         let command = match adopted {
+            Some(_) if is_tied => {
+                return Err(Error::invalid("end_on_crash needs a new lease, not an adopted one"));
+            }
             Some(lease) => renew_command(store, lease),
             None => {
                 let ttl = effective_ttl(self.ttl, store.limits().min_session_ttl)?;
-                Command::Grant { lease: LeaseId::default(), ttl, scope: scope.clone() }
+                let process = is_tied.then(|| store.info().client.unwrap_or(0));
+                Command::Grant { lease: LeaseId::default(), ttl, scope: scope.clone(), process }
             }
         };
-        let opening = LeaseOpening { payload: encode_command(store, &command)?, adopted, scope };
+        let payload = encode_command(store, &command)?;
+        let opening = LeaseOpening { payload, adopted, scope, is_tied };
         context.submit(Request::OpenLease(Box::new(opening)))
     }
 
@@ -126,11 +168,20 @@ impl Method for OpenMethod {
             LeaseOpened::Managed(unclaimed) => {
                 let session_ref =
                     SessionRef { store: store.unfenced(), managed_lease: unclaimed.claim() };
+                if let Some(lease) = self.adopted.filter(|_| session_ref.managed_lease.is_tied) {
+                    session_ref.end();
+                    return Err(Error::invalid(format!(
+                        "lease {lease} ends with the process that granted it, and cannot be \
+                         adopted: open a new session"
+                    )));
+                }
                 let owner = Arc::new(SessionOwner(session_ref.clone()));
                 let session = Session { session_ref, _owner: Some(owner) };
                 // The TTL counts from the request, which can have waited long for a leader.
-                if self.adopted.is_none() && session.remaining() < session.ttl() / 3 {
-                    let again = store.session(self.ttl).timeout(self.deadline.since(store.now()));
+                if self.adopted.is_none() && session.session_ref.remaining() < session.ttl() / 3 {
+                    let timeout = self.deadline.since(store.now());
+                    let mut again = store.session(self.ttl).timeout(timeout);
+                    again.call.method_mut().is_tied = self.is_tied;
                     return Ok(Steps::of(again.into_future()));
                 }
                 Ok(Steps::Done(session))
@@ -202,6 +253,9 @@ impl Session {
     /// [`OpenSession::lease`]). This session then ends as soon as its node learns that the lease is
     /// gone. A client learns that at its next renewal.
     ///
+    /// A session that [ends on a crash](OpenSession::end_on_crash) has no such guarantee. For it,
+    /// this never returns a time in the future.
+    ///
     /// On Linux, the clock does not advance while the machine is suspended. So after a suspend, the
     /// deadline can be in the future although the lease has expired.
     pub fn valid_until(&self) -> Instant {
@@ -210,13 +264,8 @@ impl Session {
 
     /// Returns the time until [`valid_until`](Self::valid_until), or zero if the session has ended.
     pub fn remaining(&self) -> Duration {
-        let SessionRef { store, managed_lease } = &self.session_ref;
-        let now = store.now();
-        if managed_lease.has_ended(now) {
-            Duration::ZERO
-        } else {
-            managed_lease.deadline().since(now)
-        }
+        let is_tied = self.session_ref.managed_lease.is_tied;
+        if is_tied { Duration::ZERO } else { self.session_ref.remaining() }
     }
 
     /// Returns whether the session has ended. Everything that was acquired with it is then lost.
@@ -367,14 +416,21 @@ impl SessionRef {
         self.managed_lease.has_ended(self.store.now())
     }
 
+    /// Returns the time until the session ends without a renewal.
+    fn remaining(&self) -> Duration {
+        let (lease, now) = (&self.managed_lease, self.store.now());
+        if lease.has_ended(now) { Duration::ZERO } else { lease.deadline().since(now) }
+    }
+
     /// Returns the deadline of the session, for a key that is attached to its lease.
     ///
-    /// If the key is lost, the returned time is never in the future.
+    /// If the key is lost or the lease is tied, the returned time is never in the future.
     pub(crate) fn valid_until(&self, is_lost: impl FnOnce() -> bool) -> Instant {
         let deadline = self.managed_lease.deadline();
         // Read the clock only after this check. Otherwise the key could be lost in between, and the
         // result would be a time before the loss.
-        let until = if is_lost() { deadline.min(self.store.now()) } else { deadline };
+        let has_passed = self.managed_lease.is_tied || is_lost();
+        let until = if has_passed { deadline.min(self.store.now()) } else { deadline };
         self.store.system_time(until)
     }
 

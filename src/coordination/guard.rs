@@ -160,8 +160,9 @@ impl LockGuard {
     /// Returns the time until which the guard is valid if its session is not renewed again.
     ///
     /// The time is computed without I/O, from the clock of this process: see
-    /// [`Session::valid_until`](crate::Session::valid_until). After the guard is lost, the time is
-    /// never in the future.
+    /// [`Session::valid_until`](crate::Session::valid_until). After the guard is lost, or if the
+    /// session [ends on a crash](crate::lease::OpenSession::end_on_crash), the time is never in the
+    /// future.
     pub fn valid_until(&self) -> Instant {
         self.entry.valid_until()
     }

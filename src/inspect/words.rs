@@ -9,7 +9,7 @@ use crate::state_machine::queue::{JobChange, JobCommand};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, OpCommand, PutCommand, TxnCommand,
 };
-use crate::state_machine::{Command, MemberChange};
+use crate::state_machine::{Command, LeaseProcess, MemberChange};
 
 /// The number of items of a list that a text names, and the number of bytes of a key.
 const MAX_ITEMS: usize = 8;
@@ -67,8 +67,21 @@ pub(super) fn command(command: &Command) -> String {
             format!("change attributes {}", list(changes.keys().map(quote)))
         }
         Command::OpenOrigin { name } => format!("open an origin for client {}", quote(name)),
+        Command::ProcessGone { process, grace, .. } => {
+            format!("end the tied leases of {} after {grace} ms", lease_process(process))
+        }
+        Command::ProcessConnected { process, link } => {
+            format!("record link {link} of {}", lease_process(process))
+        }
         Command::RaiseFormat { format } => format!("raise the format to {format}"),
         Command::CheckState => "compare the states of the members".to_owned(),
+    }
+}
+
+fn lease_process(process: &LeaseProcess) -> String {
+    match process {
+        LeaseProcess::Member { node, .. } => format!("member {node}"),
+        LeaseProcess::Client { name, .. } => format!("client {}", quote(name)),
     }
 }
 

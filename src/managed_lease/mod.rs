@@ -53,8 +53,9 @@ pub struct LeaseOpening {
     /// The encoded command that grants a new lease, or that renews only the lease `adopted`.
     pub payload: BytesMut,
     pub adopted: Option<LeaseId>,
-    /// The scope of a new lease.
+    /// The scope of a new lease, and whether it is tied to this process.
     pub scope: Bytes,
+    pub is_tied: bool,
 }
 
 /// The result of a [`LeaseOpening`].
@@ -109,6 +110,8 @@ pub struct ManagedLease {
     /// The prefix of all keys that can be attached to the lease.
     scope: Bytes,
     ttl: Duration,
+    /// Whether the lease is tied to its process, and so can end before the deadline.
+    pub is_tied: bool,
     /// The deadline in nanoseconds. The bit [`ENDED`] is set when the lease ends. Only then can the
     /// deadline move back.
     deadline: AtomicU64,
@@ -325,7 +328,8 @@ impl ManagedLease {
     ) -> Self {
         let deadline = AtomicU64::new(deadline_nanos(deadline));
         let (stalled_at, releases) = (AtomicU64::new(u64::MAX), Arc::clone(releases));
-        Self { id, scope, ttl, deadline, stalled_at, wakers: Arc::default(), releases }
+        let (wakers, is_tied) = (Arc::default(), false);
+        Self { id, scope, ttl, is_tied, deadline, stalled_at, wakers, releases }
     }
 
     pub fn lease(&self) -> LeaseId {

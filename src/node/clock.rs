@@ -15,8 +15,12 @@ impl NodeClock {
     }
 
     pub(crate) fn now(&self) -> Instant {
-        let elapsed = Self::start().0.saturating_duration_since(self.0);
-        Instant::from_nanos(nanos(elapsed))
+        self.local_time(Self::start().0)
+    }
+
+    /// Converts a time of the system's clock to one of this clock.
+    pub(crate) fn local_time(&self, at: std::time::Instant) -> Instant {
+        Instant::from_nanos(nanos(at.saturating_duration_since(self.0)))
     }
 
     /// Converts a time of this clock to one of the system's clock.

@@ -93,7 +93,7 @@ impl LocalLinkControl {
             };
             match &request {
                 Poll::Ready(Some(bytes)) => member.receive(bytes),
-                Poll::Ready(None) => return,
+                Poll::Ready(None) => break,
                 Poll::Pending => {}
             }
             match member.poll_output(context) {
@@ -106,6 +106,7 @@ impl LocalLinkControl {
                 Poll::Pending => {}
             }
         }
+        member.report_closed();
     }
 }
 

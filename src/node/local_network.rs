@@ -40,7 +40,9 @@ const MAX_DELAYED_BYTES: usize = 64 << 20;
 ///
 /// A node listens at its [address](crate::Config::address), which can be any text, and by default
 /// is its name. A message reaches the node that was opened last at the address of the receiver. So
-/// the network can show that a member has moved, or that a seed is wrong.
+/// the network can show that a member has moved, or that a seed is wrong. When a node ends, the
+/// network [reports](Inbox::report_gone) that on all links that are not cut. To imitate a machine
+/// that vanishes, [isolate](Self::isolate) the node first.
 ///
 /// ```no_run
 /// use quorate::{Config, LocalNetwork, Node};
@@ -145,6 +147,8 @@ struct RouteTable {
     /// All links by sender and receiver. They are never removed, so a node that is opened again
     /// keeps its links.
     links: VecMap<(NodeId, NodeId), LocalLink>,
+    /// When each node ended that was reachable then, and is not open again.
+    ended_at: VecMap<NodeId, std::time::Instant>,
     /// The size of all delayed envelopes. It never exceeds [`MAX_DELAYED_BYTES`].
     delayed_bytes: usize,
 }
@@ -357,6 +361,7 @@ impl LocalEndpoint {
     fn listen(&self, inbox: &Inbox, address: &str) -> usize {
         let mut routes = self.network.routes.lock();
         routes.ids.insert(inbox.id());
+        routes.ended_at.remove(&inbox.id());
         let own = routes.index(address);
         routes.listeners[own].inbox.get_or_insert_with(|| inbox.clone());
         drop(routes);
@@ -365,13 +370,28 @@ impl LocalEndpoint {
     }
 }
 
-/// Frees the addresses of the node.
+/// Frees the addresses of the node, and tells the nodes that can reach it that it is gone.
 impl Drop for LocalEndpoint {
     fn drop(&mut self) {
         let Some(own) = self.inbox.get() else { return };
-        for listener in &mut self.network.routes.lock().listeners {
-            listener.inbox.take_if(|inbox| Arc::ptr_eq(&inbox.ids, &own.ids));
+        let (mut routes, mut was_reachable) = (self.network.routes.lock(), false);
+        for listener in &mut routes.listeners {
+            let freed = listener.inbox.take_if(|inbox| Arc::ptr_eq(&inbox.ids, &own.ids));
+            was_reachable |= freed.is_some() && listener.outage < Some(Outage::Incoming);
         }
+        let is_cut = |link| routes.links.get(&link).is_some_and(|it| it.faults.is_cut);
+        let is_linked = |other: &Inbox| {
+            let links = [(own.id(), other.id()), (other.id(), own.id())];
+            was_reachable && other.cluster() == own.cluster() && !links.into_iter().any(is_cut)
+        };
+        let others = routes.listeners.iter().filter_map(|it| it.receiver(Outage::Incoming));
+        let witnesses: Vec<_> = others.filter(is_linked).collect();
+        let now = NodeClock::start().system_time(Instant::default());
+        if was_reachable {
+            routes.ended_at.insert(own.id(), now);
+        }
+        drop(routes);
+        witnesses.iter().for_each(|inbox| inbox.report_gone(own.id(), now));
     }
 }
 
@@ -420,7 +440,7 @@ impl DelayedEnvelope {
 
     /// Delivers the envelope, unless the link was cut or the address has an outage.
     fn deliver(self, mut routes: MutexGuard<'_, RouteTable>) {
-        let Self { from, to, listener, envelope, copies, .. } = self;
+        let Self { delay, from, to, listener, envelope, copies } = self;
         let inbox = routes.listeners[listener].receiver(Outage::Envelopes);
         let link = routes.links.get_or_default((from, to));
         let Some(inbox) = inbox.filter(|_| !link.faults.is_cut) else {
@@ -428,12 +448,15 @@ impl DelayedEnvelope {
             return;
         };
         link.counts.sent += copies;
+        let ended_at = if delay.is_zero() { None } else { routes.ended_at.get(&from).copied() };
         drop(routes);
         // Ignore errors: the node counts the envelopes that it rejects.
         for _ in 1..copies {
             drop(inbox.deliver(from, envelope.clone()));
         }
         drop(inbox.deliver(from, envelope));
+        // The envelope has voided the report that its sender is gone.
+        ended_at.into_iter().for_each(|at| inbox.report_gone(from, at));
     }
 }
 

@@ -52,6 +52,11 @@ impl EnvelopeReceiver for NodeShared {
         self.run_event_loop();
     }
 
+    fn report_gone(&self, member: NodeId, ended_at: std::time::Instant) {
+        self.mailbox.push_hint(Input::Gone { member, ended_at: self.clock.local_time(ended_at) });
+        self.run_event_loop();
+    }
+
     fn deliver_from(&self, name: &str, address: &str, message: Bytes) -> Result<()> {
         if self.has_ended() {
             return Err(self.shutdown_error());

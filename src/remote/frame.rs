@@ -44,6 +44,7 @@ pub enum ClientFrame {
         formats: FormatRange,
         cluster: ClusterId,
         seen: Revision,
+        link: LinkIdentity,
     },
     /// The numbers count from 1.
     Ping {
@@ -77,7 +78,7 @@ pub enum ClientFrame {
 }
 
 impl_encode!(enum ClientFrame {
-    1: Hello { formats, cluster, seen },
+    1: Hello { formats, cluster, seen, link },
     2: Ping { number },
     3: OpenOrigin,
     4: Write(write),
@@ -86,6 +87,17 @@ impl_encode!(enum ClientFrame {
     7: Pull { id },
     8: Cancel { id },
 });
+
+/// Identifies a link in the reports about its client (`server/presence.rs`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkIdentity {
+    /// Each link of a client has a higher number than the previous one.
+    pub number: u64,
+    /// The id of the client, if it has ever requested a tied lease.
+    pub process: Option<u64>,
+}
+
+impl_encode!(struct LinkIdentity { number, process });
 
 /// One attempt of a write of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -81,6 +81,7 @@ pub(super) trait LinkEnd: Send {
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()>;
     fn election_timeout(&self) -> Duration;
     fn fail(&mut self, failure: LinkFailure);
+    fn report_closed(&mut self) {}
 }
 
 /// Why a link has ended.
@@ -150,6 +151,15 @@ impl Link {
     pub fn idle_timeout(&self) -> Duration {
         let timeout = |end: &dyn LinkEnd| end.election_timeout().saturating_mul(IDLE_TIMEOUTS);
         self.end.as_deref().map_or(Duration::ZERO, timeout)
+    }
+
+    /// Reports that the other side has closed or reset the connection. End the link afterwards.
+    ///
+    /// Unless the client returns, a member then ends its sessions that
+    /// [end on a crash](crate::lease::OpenSession::end_on_crash). Without the report, they expire.
+    /// Do not call this after a timeout, or if this side closes the connection.
+    pub fn report_closed(&mut self) {
+        self.call(|end| end.report_closed());
     }
 
     /// Ends the link. On a client, the timeout errors of calls contain the reason.

@@ -30,7 +30,7 @@ mod stream;
 pub use self::client::ClientTick;
 pub use self::client::{Client, ClientHost};
 #[cfg(any(test, feature = "internals"))]
-pub use self::frame::{ClientFrame, MemberFrame, MemberMessage, RelayedWrite};
+pub use self::frame::{ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite};
 pub use self::link::{Connector, Link};
 pub use self::server::ClientServer;
 #[cfg(any(test, feature = "internals"))]

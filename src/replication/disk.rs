@@ -42,7 +42,9 @@ pub enum DiskRoom {
 impl DiskRoom {
     pub fn allows(self, command: &Command, machine: &StateMachine) -> bool {
         match self {
-            Self::Renewals => matches!(command, Command::Renew { .. }),
+            Self::Renewals => {
+                matches!(command, Command::Renew { .. } | Command::ProcessConnected { .. })
+            }
             Self::Cleanup => is_cleanup(&machine.reader(), command),
             Self::Data => true,
         }

@@ -16,6 +16,7 @@ use std::fmt::Display;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::consensus::Message;
+use super::crashes::CrashReport;
 use super::io::SnapshotFile;
 use super::members::{Hello, ProgressReport};
 use super::peers::MAX_LARGE_MESSAGE_BYTES;
@@ -112,6 +113,8 @@ pub enum EnvelopeBody {
     Progress(ProgressReport),
     /// The sender's hash in a state check, and whether it lacks that of the receiver.
     Hash { report: HashReport, wants_reply: bool },
+    /// The transport of the sender has reported that another member is gone.
+    Crash(CrashReport),
 }
 
 /// The stage of a snapshot transfer, as its receiver reports it.
@@ -242,6 +245,7 @@ bodies! {
     12 Hash { report: report, wants_reply: wants_reply }
     13 FetchRecords { request: request, positions: positions }
     14 Records { request: request, records: records }
+    15 Crash { 0: report }
 }
 
 impl EnvelopeBody {
@@ -402,6 +406,7 @@ impl EnvelopeBody {
             | Self::ReadIndexResponse { .. }
             | Self::DiskFull { .. }
             | Self::Hash { .. }
+            | Self::Crash(_)
             | Self::Hello(_)
             | Self::Progress(_) => Lane::Urgent,
             Self::Forward(_)

@@ -16,6 +16,7 @@ use bytes::Bytes;
 
 use super::consensus::{self, Consensus, Message, StepError};
 use super::context::Context;
+use super::crashes::CrashReport;
 use super::disk::DiskState;
 use super::envelope::{Envelope, EnvelopeBody};
 use super::members::{Admission, Hello, ProgressReport, ReplicaEnd};
@@ -45,6 +46,7 @@ pub struct DroppedEnvelopes {
 pub enum ReplicaMessage {
     Hello(Box<Hello>),
     Progress(ProgressReport),
+    Crash(CrashReport),
     Forward(Vec<Bytes>),
     FetchRecords { request: u64, positions: PositionList },
     Records { request: u64, records: Bytes },
@@ -89,6 +91,7 @@ impl<'a> EnvelopeHandler<'a> {
             EnvelopeBody::Hello(hello) => return Ok(Some(ReplicaMessage::Hello(hello))),
             _ if !self.admission.is_admitted() => {}
             EnvelopeBody::Progress(report) => return Ok(Some(ReplicaMessage::Progress(report))),
+            EnvelopeBody::Crash(report) => return Ok(Some(ReplicaMessage::Crash(report))),
             // Entries that the disk cannot store now would accumulate in memory. The leader sends
             // them again, or a snapshot in their place.
             EnvelopeBody::Raft(message) if message.is_append() && disk.is_overdue() => {}

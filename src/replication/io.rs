@@ -62,6 +62,8 @@ pub enum Input {
     EndSessions { request_id: RequestId },
     /// The transport lost its connection to a member.
     Unreachable(NodeId),
+    /// The connection to a member has ended at `ended_at`, and a new one was refused.
+    Gone { member: NodeId, ended_at: Instant },
     /// The log writes up to and including this ticket are durable.
     Persisted(Ticket),
     /// The running log sync is overdue (true), or an overdue sync has completed (false).

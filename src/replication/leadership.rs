@@ -24,6 +24,11 @@ pub struct LeaderHistory {
 }
 
 impl LeaderHistory {
+    /// Returns the leader of the current term, even if this member has forgotten it since.
+    pub fn leader_of(&self, term: Term) -> Option<NodeId> {
+        self.last.filter(|last| last.1 == term).map(|last| last.0)
+    }
+
     /// Returns whether there has been no leader for three election timeouts.
     pub fn update(&mut self, cx: &Context) -> bool {
         let last_known_at = self.last_known_at.filter(|_| cx.role.leader.is_none());

@@ -20,6 +20,7 @@
 //! | `log_cache` | discards applied entries from memory |
 //! | `retention` | compacts automatically |
 //! | `leadership` | transfers the leadership |
+//! | `crashes` | acts on the evidence that another member has crashed |
 //! | `disk` | tracks slow and full disks |
 //!
 //! Each component owns its state. All of them write their outputs into the one queue of the shared
@@ -39,6 +40,7 @@ mod apply;
 mod client_responses;
 pub mod consensus;
 mod context;
+mod crashes;
 mod disk;
 pub mod envelope;
 mod inbound;

@@ -6,6 +6,7 @@ use super::apply::{ApplyHandler, ApplyQueue};
 use super::client_responses::ClientResponses;
 use super::consensus::{Consensus, ConsensusEffect, ConsensusInit, RoleInfo};
 use super::context::{Context, DueWork};
+use super::crashes::{CrashHandler, Crashes};
 use super::disk::limit_repetitions;
 use super::envelope::{Envelope, EnvelopeBody};
 use super::inbound::{EnvelopeHandler, ReplicaMessage};
@@ -54,6 +55,7 @@ pub struct Replica {
     pub(super) client_responses: ClientResponses,
     pub admission: Admission,
     pub(super) health: MemberHealth,
+    pub(super) crashes: Crashes,
     pub changes: ChangeCoordinator,
     pub(super) proposals: Proposals,
     pub lease_clock: LeaseTicker,
@@ -92,6 +94,7 @@ impl Replica {
             client_responses: ClientResponses::default(),
             admission: Admission::new(now),
             health: MemberHealth::default(),
+            crashes: Crashes::default(),
             changes: ChangeCoordinator::new(seed),
             proposals: Proposals::default(),
             lease_clock: LeaseTicker::new(now, settings.election),
@@ -167,6 +170,10 @@ impl Replica {
                 LeadershipHandler::new(node, self).start_transfer(request_id, to, deadline);
             }
             Input::Unreachable(peer) => self.consensus.report_unreachable(peer),
+            Input::Gone { .. } if !self.admission.is_admitted() => {}
+            Input::Gone { member, ended_at } => {
+                CrashHandler::new(node, self).on_gone(member, ended_at);
+            }
             Input::Persisted(ticket) => self.consensus.persisted(ticket),
             Input::DiskOverdue(_) => self.consensus.set_disk_overdue(node.disk.is_overdue()),
             Input::DiskFull(_) => SnapshotHandler::new(node, self).report_disk(),
@@ -194,6 +201,7 @@ impl Replica {
             ReplicaMessage::Progress(report) => {
                 HealthHandler::new(node, self).on_progress(from, report);
             }
+            ReplicaMessage::Crash(report) => CrashHandler::new(node, self).on_report(from, report),
             ReplicaMessage::Hash { report, wants_reply } => {
                 StateCheckHandler::new(node, self).on_hash(from, &report, wants_reply);
             }
@@ -241,6 +249,7 @@ impl Replica {
     pub fn tick(&mut self, node: &mut NodeState, ticks: u32, awaits_other_cluster: bool) {
         if self.admission.is_admitted() {
             (0..ticks).for_each(|_| self.consensus.tick());
+            CrashHandler::new(node, self).tick();
         }
         HealthHandler::new(node, self).tick(awaits_other_cluster);
         if !node.cx.is_leader() {
@@ -318,6 +327,7 @@ impl Replica {
         }
         self.admission.admit_if_confirmed(&node.cx, &mut self.consensus);
         ChangeHandler::new(node, self).advance();
+        CrashHandler::new(node, self).end_tied_leases();
         WriteHandler::new(node, self).start_lease_clock();
     }
 
@@ -449,6 +459,7 @@ impl Replica {
             });
         }
         self.snapshots.outgoing.retain(|id, _| node.cx.peers.is_member(*id));
+        self.crashes.on_members_changed(node.cx.now, node.machine.members());
         self.health.compare_target_voters(&node.cx, node.machine.members());
     }
 

@@ -20,17 +20,16 @@ use super::attributes::{AttributeChanges, check_attribute_changes};
 use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
 use super::member::{Announcement, MemberChange, MemberRejection};
+use super::processes::LeaseProcess;
 use super::queue::{ClaimCommand, JobCommand};
 use super::restriction::Restriction;
 use super::txn::{
-    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, MAX_DEPTH,
-    MAX_ITEMS, OpCommand, PutCommand, TxnCommand,
+    DeleteCommand, ExtendedPutCommand, MAX_DEPTH, MAX_ITEMS, OpCommand, PutCommand, TxnCommand,
 };
-use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode};
+use crate::codec::{ByteReader, Encode, Malformed, decode_all, impl_encode};
 use crate::error::{Error, Result};
 use crate::format::{Format, FormatRange};
 use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
-use crate::mvcc::{KeyRange, Order, Query, RevisionBounds, SortBy};
 
 /// The length of the header in front of the encoded command.
 pub const COMMAND_HEADER_BYTES: usize = 41;
@@ -71,6 +70,9 @@ pub enum Command {
         ttl: u64,
         /// The prefix that all keys of the lease must have. Empty for the whole store.
         scope: Bytes,
+        /// Ties the lease to the process of the sender (`processes.rs`). The number is the id of a
+        /// client. The origin identifies a member.
+        process: Option<u64>,
     },
     /// Deletes a lease and its keys.
     Revoke {
@@ -108,6 +110,17 @@ pub enum Command {
     CheckState,
     /// Writes a key with a new lease, or only if the key does not exist.
     ExtendedPut(Box<ExtendedPutCommand>),
+    /// Ends the tied leases of a process after `grace` milliseconds, unless it has a newer link.
+    ProcessGone {
+        process: LeaseProcess,
+        link: u64,
+        grace: u64,
+    },
+    /// Voids the reports about the older links of a process.
+    ProcessConnected {
+        process: LeaseProcess,
+        link: u64,
+    },
 }
 
 /// The maximum number of leases that one command renews.
@@ -121,7 +134,7 @@ impl_encode!(enum Command {
     5: Claim(claim),
     7: Compact { revision },
     8: Announce(announcement),
-    9: Grant { lease, ttl, scope },
+    9: Grant { lease, ttl, scope, process },
     10: Revoke { lease, granted_at, scope },
     11: Renew { leases, scope },
     12: Tick { advance },
@@ -133,6 +146,8 @@ impl_encode!(enum Command {
     18: OpenOrigin { name },
     19: CheckState,
     20: ExtendedPut(extended),
+    21: ProcessGone { process, link, grace },
+    22: ProcessConnected { process, link },
 });
 
 const PUT_TAG: u8 = 1;
@@ -147,6 +162,8 @@ const RAISE_FORMAT_TAG: u8 = 14;
 const CHANGE_MEMBERS_TAG: u8 = 15;
 const CHECK_STATE_TAG: u8 = 19;
 const EXTENDED_PUT_TAG: u8 = 20;
+const PROCESS_GONE_TAG: u8 = 21;
+const PROCESS_CONNECTED_TAG: u8 = 22;
 
 /// The node that made a proposal, and the number of the proposal on that node.
 ///
@@ -233,6 +250,8 @@ impl Command {
             | Self::Tick { .. }
             | Self::CheckState
             | Self::Continue
+            | Self::ProcessGone { .. }
+            | Self::ProcessConnected { .. }
             | Self::OpenOrigin { .. }
             | Self::RaiseFormat { .. }
             | Self::FinishChange { .. } => true,
@@ -261,6 +280,8 @@ impl Command {
             | Self::Grant { .. }
             | Self::Renew { .. }
             | Self::Tick { .. }
+            | Self::ProcessGone { .. }
+            | Self::ProcessConnected { .. }
             | Self::OpenOrigin { .. }
             | Self::CheckState
             | Self::Continue => false,
@@ -283,6 +304,8 @@ impl Command {
                 Self::Announce(_)
                     | Self::RaiseFormat { .. }
                     | Self::ChangeMembers(_)
+                    | Self::ProcessGone { .. }
+                    | Self::ProcessConnected { .. }
                     | Self::OpenOrigin { .. }
             )
     }
@@ -320,17 +343,24 @@ impl Command {
             | Self::CheckState
             | Self::Continue
             | Self::SetAttributes(_)
+            | Self::ProcessGone { .. }
+            | Self::ProcessConnected { .. }
             | Self::OpenOrigin { .. } => {}
         }
     }
 
     /// Returns whether the command can change a job, in any branch and at any depth.
-    pub(super) fn changes_jobs(&self) -> bool {
+    fn changes_jobs(&self) -> bool {
         match self {
             Self::Job(_) | Self::Claim(_) => true,
             Self::Txn(txn) => txn.changes_jobs(),
             _ => false,
         }
+    }
+
+    /// Returns whether the command can start a span that, unlike a TTL, cannot wait for a tick.
+    pub(super) fn needs_current_clock(&self) -> bool {
+        self.changes_jobs() || matches!(self, Self::ProcessGone { .. })
     }
 
     /// Returns whether the command can start a span of the lease clock, such as a TTL or a delay.
@@ -339,14 +369,14 @@ impl Command {
     pub fn reads_clock(&self) -> bool {
         matches!(self, Self::Grant { .. } | Self::Renew { .. })
             || matches!(self, Self::ExtendedPut(extended) if extended.ttl > 0)
-            || self.changes_jobs()
+            || self.needs_current_clock()
     }
 
     /// Like [`reads_clock`](Self::reads_clock), for a payload with its header.
     pub fn encoded_reads_clock(payload: &Bytes) -> bool {
         match payload.get(COMMAND_HEADER_BYTES..) {
             Some(
-                [GRANT_TAG | RENEW_TAG | JOB_TAG | CLAIM_TAG, ..]
+                [GRANT_TAG | RENEW_TAG | JOB_TAG | CLAIM_TAG | PROCESS_GONE_TAG, ..]
                 | [EXTENDED_PUT_TAG, 1..=u8::MAX, ..],
             ) => true,
             Some([TXN_TAG, ..]) => {
@@ -386,6 +416,11 @@ impl Command {
     /// Returns whether a payload from [`encode`](Self::encode) renews leases.
     pub fn encoded_is_renewal(payload: &[u8]) -> bool {
         payload.get(COMMAND_HEADER_BYTES..).is_some_and(Self::is_renewal_without_header)
+    }
+
+    /// Returns whether a payload from [`encode`](Self::encode) keeps leases from ending.
+    pub fn encoded_keeps_leases(payload: &[u8]) -> bool {
+        matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(RENEW_TAG | PROCESS_CONNECTED_TAG)))
     }
 
     /// Like [`encoded_is_renewal`](Self::encoded_is_renewal), for the bytes after the header.
@@ -500,65 +535,6 @@ fn decode_body(body: Bytes, max_items: usize) -> Result<(Command, Restriction), 
         return Err(Malformed { what });
     }
     Ok((command, restriction))
-}
-
-impl_encode!(struct PutCommand { key, value, lease, prev, ignore_value, ignore_lease });
-impl_encode!(struct DeleteCommand { range, prev });
-impl_encode!(enum OpCommand {
-    1: Range(query),
-    2: Put(put),
-    3: Delete(delete),
-    4: Txn(txn),
-    5: Job(job),
-});
-impl_encode!(struct CompareCondition { range, operator, target });
-impl_encode!(enum CompareOperator { 1: Equal, 2: NotEqual, 3: Greater, 4: Less });
-impl_encode!(enum CompareTarget {
-    1: Version(version),
-    2: CreateRevision(revision),
-    3: ModRevision(revision),
-    4: Value(value),
-    5: Lease(lease),
-    6: Attribute(value),
-});
-impl_encode!(struct Query {
-    range, at, limit, sort, order, mod_revision, create_revision, keys_only, count_only,
-    skips_reserved
-});
-impl_encode!(enum SortBy {
-    1: Key, 2: Version, 3: CreateRevision, 4: ModRevision, 5: Value
-});
-impl_encode!(enum Order { 1: Ascending, 2: Descending });
-impl_encode!(struct RevisionBounds { min, max });
-
-impl Encode for TxnCommand {
-    fn encode_to(&self, out: &mut impl ByteWriter) {
-        self.compares.encode_to(out);
-        self.success.encode_to(out);
-        self.failure.encode_to(out);
-    }
-
-    fn decode_from(reader: &mut ByteReader, _what: &'static str) -> Result<Self, Malformed> {
-        reader.nested("nesting depth of a transaction", |reader| {
-            Ok(Self {
-                compares: Vec::decode_from(reader, "conditions of a transaction")?,
-                success: Vec::decode_from(reader, "operations of a transaction")?,
-                failure: Vec::decode_from(reader, "operations of a transaction")?,
-            })
-        })
-    }
-}
-
-/// As in etcd's requests, a range consists of a key and the end of the range.
-impl Encode for KeyRange {
-    fn encode_to(&self, out: &mut impl ByteWriter) {
-        self.to_wire().encode_to(out);
-    }
-
-    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        let (key, end) = Encode::decode_from(reader, what)?;
-        Ok(Self::from_wire(key, end))
-    }
 }
 
 #[cfg(test)]

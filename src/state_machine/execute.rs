@@ -2,23 +2,50 @@
 
 use super::client_origins::ClientWrite;
 use super::dedup::Execution;
+use super::lease::LeaseTable;
 use super::queue::{JobContext, JobStep, JobValidator};
 use super::unfinished::{
     ChangeStep, CommandProgress, CommandSource, LargeCommand, UnfinishedCommand,
 };
 use super::{
-    AppliedEntry, Command, CommandResponse, MachineState, Origin, Rejection, Restriction,
-    StateMachine,
+    AppliedEntry, Command, CommandResponse, LeaseProcess, MachineState, Origin, Rejection,
+    Restriction, StateMachine,
 };
 use crate::entry::Entry;
 use crate::error::{ErrorKind, Result};
-use crate::ids::{Index, Revision};
+use crate::ids::{Index, LeaseId, Revision};
 
 /// A log entry with a command, and what it contains besides the command.
 pub(super) struct ProposalEntry<'a> {
     pub(super) entry: &'a Entry,
     pub(super) origin: Origin,
     pub(super) restriction: Restriction,
+}
+
+impl ProposalEntry<'_> {
+    fn grant(
+        &self,
+        leases: &mut LeaseTable,
+        id: LeaseId,
+        ttl: u64,
+        scope: &[u8],
+        process: Option<u64>,
+    ) -> CommandResponse {
+        let Self { entry, origin, restriction } = self;
+        let owner = restriction.client_name();
+        let lease = match leases.grant(id, entry.index, ttl, scope, owner, entry.term) {
+            Ok(lease) => lease,
+            Err(rejection) => return CommandResponse::Rejected(rejection),
+        };
+        if let Some(id) = process {
+            let process = match &restriction.client {
+                Some(client) => LeaseProcess::Client { name: client.name.clone(), id },
+                None => LeaseProcess::of_member(origin.node, origin.boot),
+            };
+            leases.processes.tie(lease, &process);
+        }
+        CommandResponse::Granted { lease, ttl, granted_at: entry.index }
+    }
 }
 
 impl StateMachine {
@@ -49,7 +76,7 @@ impl StateMachine {
         // now would end early.
         let is_early = || !self.state.leases.clock().is_current(proposal.entry.term);
         if (self.unfinished.is_some() && command.changes_store())
-            || (command.changes_jobs() && is_early())
+            || (command.needs_current_clock() && is_early())
         {
             return respond(CommandResponse::Postponed);
         }
@@ -112,12 +139,18 @@ impl StateMachine {
                     job: job.map(Box::new),
                 }))
             }
-            Command::Grant { lease, ttl, scope } => {
-                let owner = restriction.client_name();
-                let granted = leases.grant(lease, entry.index, ttl, &scope, owner, entry.term);
-                Ok(granted.map_or_else(CommandResponse::Rejected, |lease| {
-                    CommandResponse::Granted { lease, ttl, granted_at: entry.index }
-                }))
+            Command::Grant { lease, ttl, scope, process } => {
+                Ok(proposal.grant(leases, lease, ttl, &scope, process))
+            }
+            Command::ProcessGone { process, link, grace } => {
+                // The clock counts whole milliseconds, and the grace must not end early.
+                let ends_at = leases.clock().now.saturating_add(grace).saturating_add(1);
+                leases.processes.on_gone(&process, link, ends_at);
+                Ok(CommandResponse::Empty)
+            }
+            Command::ProcessConnected { process, link } => {
+                leases.processes.on_connected(&process, link);
+                Ok(CommandResponse::Empty)
             }
             Command::ExtendedPut(put) => {
                 Ok(put.apply(mvcc, leases, entry, restriction.client_name()))
@@ -151,6 +184,7 @@ impl StateMachine {
             Command::Compact { revision } => self.compact(revision),
             Command::RaiseFormat { format } => self.raise_format(format),
             Command::Announce(announcement) => {
+                leases.processes.on_boot(origin.node, origin.boot);
                 self.state.members.announce(origin, *announcement, entry.index);
                 Ok(CommandResponse::Announced)
             }

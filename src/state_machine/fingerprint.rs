@@ -70,6 +70,6 @@ mod tests {
     #[test]
     fn the_fingerprint_changes_only_with_the_format() {
         let fingerprint = fingerprint_after(b"1", |_| {});
-        assert_eq!(fingerprint, 12_022_872_681_268_073_212);
+        assert_eq!(fingerprint, 12_022_872_681_911_468_750);
     }
 }

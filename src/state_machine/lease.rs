@@ -64,6 +64,7 @@ use bytes::Bytes;
 
 use super::clock::{LeaseClock, MAX_CLOCK_MS};
 use super::command_response::Rejection;
+use super::processes::ProcessTable;
 use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::ids::{Index, LeaseId, Term};
 use crate::mvcc::{KeyValue, RangeSet, STEP_KEYS};
@@ -92,6 +93,7 @@ pub struct LeaseTable {
     by_expiry: BTreeSet<(u64, LeaseId)>,
     /// The size of the leases of each owner. Never contains 0.
     owner_bytes: BTreeMap<Bytes, usize>,
+    pub(super) processes: ProcessTable,
     /// True while a command is unfinished (`unfinished.rs`). Ticks then delete no leases.
     is_expiry_paused: bool,
 }
@@ -138,9 +140,11 @@ pub struct LeaseTerms {
     pub ttl: u64,
     pub granted_at: Index,
     pub scope: Bytes,
+    /// Whether the lease ends with its process (`processes.rs`).
+    pub is_tied: bool,
 }
 
-impl_encode!(struct LeaseTerms { ttl, granted_at, scope });
+impl_encode!(struct LeaseTerms { ttl, granted_at, scope, is_tied });
 
 /// A lease and its attached keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,11 +174,15 @@ impl LeaseTable {
         for lease in by_id.values().filter(|lease| !lease.owner.is_empty()) {
             *owner_bytes.entry(lease.owner.clone()).or_default() += lease.bytes();
         }
-        Self { clock, by_id, by_expiry, owner_bytes, is_expiry_paused: false }
+        Self { clock, by_id, by_expiry, owner_bytes, ..Self::default() }
     }
 
     pub fn clock(&self) -> LeaseClock {
         self.clock
+    }
+
+    pub fn processes(&self) -> &ProcessTable {
+        &self.processes
     }
 
     pub fn is_empty(&self) -> bool {
@@ -235,10 +243,9 @@ impl LeaseTable {
     ///
     /// Returns `None` if no TTL has started, or while the deletion of expired leases is paused.
     pub fn next_expiry(&self) -> Option<u64> {
-        self.by_expiry
-            .first()
-            .filter(|(until, _)| *until != FRESH && !self.is_expiry_paused)
-            .map(|(until, _)| until + 1)
+        let first = self.by_expiry.first().filter(|(until, _)| *until != FRESH);
+        let ends = first.map(|(until, _)| until + 1).into_iter().chain(self.processes.next_end());
+        ends.min().filter(|_| !self.is_expiry_paused)
     }
 
     /// Returns the milliseconds that the lease had left at the last tick.
@@ -255,14 +262,16 @@ impl LeaseTable {
             self.start_ttl(id, term);
         }
         let expired = self.by_expiry.iter().take_while(|(until, _)| *until < self.clock.now);
+        let ended = self.processes.ended_leases(self.clock.now);
+        let ended = ended.filter(|id| self.is_alive(&self.by_id[id]));
         let (mut to_delete, mut keys) = (Vec::new(), 0);
         let max_leases = if self.is_expiry_paused { 0 } else { MAX_EXPIRED };
-        for (_, id) in expired.take(max_leases) {
-            keys += self.by_id[id].keys.len();
+        for id in expired.map(|(_, id)| *id).chain(ended).take(max_leases) {
+            keys += self.by_id[&id].keys.len();
             if keys > max_keys && !to_delete.is_empty() {
                 break;
             }
-            to_delete.push(*id);
+            to_delete.push(id);
         }
         to_delete
     }
@@ -305,8 +314,9 @@ impl LeaseTable {
     /// Restarts the TTL of a lease. Returns `None` if the lease does not exist or has expired.
     pub(super) fn renew(&mut self, id: LeaseId, term: Term) -> Option<LeaseTerms> {
         self.get(id).filter(|lease| self.is_alive(lease))?;
+        let is_tied = self.processes.is_tied(id);
         let Lease { ttl, granted_at, scope, .. } = self.start_ttl(id, term);
-        Some(LeaseTerms { ttl: *ttl, granted_at: *granted_at, scope: scope.clone() })
+        Some(LeaseTerms { ttl: *ttl, granted_at: *granted_at, scope: scope.clone(), is_tied })
     }
 
     /// Returns whether the lease has not expired.
@@ -343,6 +353,7 @@ impl LeaseTable {
                 bytes.remove();
             }
         }
+        self.processes.untie(id);
         let was_listed = self.by_expiry.remove(&(lease.expiry_key(), id));
         assert!(was_listed, "every lease is listed by its expiry");
         true
@@ -409,6 +420,7 @@ impl Encode for LeaseTable {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         self.clock.encode_to(out);
         self.by_id.encode_to(out);
+        self.processes.encode_to(out);
     }
 
     /// Decodes the leases, and checks everything that does not depend on other data.
@@ -428,10 +440,12 @@ impl Encode for LeaseTable {
                 && (1..=MAX_TTL_MS).contains(&lease.ttl)
                 && lease.until.is_none_or(|until| until <= last)
         };
-        if clock.now > MAX_CLOCK_MS || !by_id.iter().all(is_valid) {
+        let processes = ProcessTable::decode_from(reader, "processes of leases")?;
+        let has_leases = processes.leases().all(|id| by_id.contains_key(&id));
+        if clock.now > MAX_CLOCK_MS || !by_id.iter().all(is_valid) || !has_leases {
             return Err(Malformed { what });
         }
-        Ok(Self::restore(clock, by_id))
+        Ok(Self { processes, ..Self::restore(clock, by_id) })
     }
 }
 

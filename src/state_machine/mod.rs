@@ -79,6 +79,7 @@ pub mod lease;
 mod lease_keys;
 mod member;
 mod needed_values;
+mod processes;
 pub mod queue;
 pub mod reserved;
 mod response_codec;
@@ -116,6 +117,7 @@ pub use member::{
     PendingChange, check_joining,
 };
 pub use needed_values::StubSearch;
+pub use processes::LeaseProcess;
 pub use restriction::{ClientStamp, KeyIdentity, Restriction};
 pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};

@@ -416,6 +416,7 @@ fn full_state() -> StateMachine {
         lease: LeaseId::new(lease),
         ttl,
         scope: scope.into(),
+        process: (lease == 8).then_some(0),
     };
     let (lease, granted_at, scope) = (LeaseId::new(6), Index::default(), Bytes::new());
     let compact = |revision| Command::Compact { revision: Revision::new(revision) };

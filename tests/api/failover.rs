@@ -1,6 +1,8 @@
 //! Loss of the leader, restarts, and network faults.
 
+use std::future::pending;
 use std::thread;
+use std::time::Duration;
 
 use quorate::LinkFaults;
 
@@ -20,6 +22,35 @@ fn the_others_continue_without_the_leader() {
     cluster.start(leader).wait().unwrap();
     assert!(value(&cluster.store_at(leader), "after").is_some());
     cluster.assert_equal_hashes();
+}
+
+/// `LIN-16`, `LSE-30`: without the reports of the network, the lock would be held for an hour.
+#[test]
+fn a_role_that_ends_on_a_crash_is_free_at_once() {
+    for delay in [Duration::ZERO, Duration::from_millis(20)] {
+        let cluster = open(3);
+        let (leader, (sender, held)) = (cluster.leader(), std::sync::mpsc::channel());
+        let others = [(leader + 1) % 3, (leader + 2) % 3];
+        for to in others {
+            let faults = LinkFaults { delay, ..LinkFaults::default() };
+            cluster.network().set_faults(cluster.id(leader), cluster.id(to), faults);
+        }
+        let store = cluster.store_at(leader);
+        let holder = thread::spawn(move || {
+            let hold = store.lock("l").hold(async |guard| {
+                guard.store().put("k", "").await?;
+                sender.send(()).unwrap();
+                pending::<quorate::Result<()>>().await
+            });
+            hold.ttl(Duration::from_secs(3_600)).end_on_crash().wait()
+        });
+        held.recv().unwrap();
+        cluster.crash(leader).wait().unwrap();
+        let store = cluster.store_at(others[0]);
+        let session = store.session(Duration::from_secs(60)).wait().unwrap();
+        drop(store.lock("l").acquire(&session).timeout(Duration::from_secs(60)).wait().unwrap());
+        assert!(holder.join().unwrap().unwrap_err().is_closed());
+    }
 }
 
 /// `LIN-14`: a leader that is closed transfers its leadership, so no election timeout passes.

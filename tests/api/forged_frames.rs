@@ -10,9 +10,9 @@ use futures_executor::block_on;
 use quorate::client::{ClientServer, Link, LocalConnector, connect};
 use quorate::internals::{
     Announcement, COMMAND_HEADER_BYTES, ClientFrame, ClientStamp, Command, CommandResponse,
-    EventFilter, Freshness, KeyIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES, MemberChange,
-    MemberFrame, MemberMessage, OpCommand, PutCommand, Query, Rejection, RelayedWrite, Response,
-    Restriction, TxnCommand, whole_frame,
+    EventFilter, Freshness, KeyIdentity, LinkIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES,
+    MemberChange, MemberFrame, MemberMessage, OpCommand, PutCommand, Query, Rejection,
+    RelayedWrite, Response, Restriction, TxnCommand, whole_frame,
 };
 use quorate::{Access, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
@@ -35,8 +35,12 @@ impl Forger {
         let (stream, frames) = Default::default();
         let mut forger = Self { link, stream, frames, sequence: 0 };
         let (cluster, seen) = Default::default();
-        let welcome =
-            forger.request(&ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen });
+        let welcome = forger.request(&ClientFrame::Hello {
+            formats: FormatRange::SUPPORTED,
+            cluster,
+            seen,
+            link: LinkIdentity::default(),
+        });
         assert!(matches!(welcome, MemberMessage::Welcome { .. }), "{welcome:?}");
         forger
     }

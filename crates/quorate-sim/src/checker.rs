@@ -2,7 +2,7 @@
 
 use crate::client::SimClient;
 use crate::node::SimNode;
-use quorate::internals::{ConfState, Driver, Instant, LogWrite, Mailbox, MemberPlan, NodeCore};
+use quorate::internals::{Driver, Instant, LogWrite, Mailbox, MemberPlan, NodeCore};
 use quorate::members::MemberState;
 use quorate::{Error, FormatRange, NodeId};
 
@@ -131,13 +131,4 @@ pub(super) fn has_final_role(core: &NodeCore) -> bool {
     let own = core.machine().members().get(core.address().node);
     own.is_some_and(|own| core.machine().members().has_final_role(own))
         && core.inspector().is_member()
-}
-
-/// Returns whether the members that `counts` selects are a quorum. A joint configuration requires a
-/// majority of both the old and the new voters.
-pub(super) fn is_quorum(conf: &ConfState, counts: impl Fn(NodeId) -> bool) -> bool {
-    let is_majority =
-        |voters: &[NodeId]| voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2;
-    is_majority(&conf.voters)
-        && (conf.voters_outgoing.is_empty() || is_majority(&conf.voters_outgoing))
 }

@@ -27,7 +27,11 @@ pub enum Fault {
     OneWay,
     /// Envelopes from one member to another take longer.
     SlowLink,
+    /// A firewall rejects connections to a running member, so some members report it as gone.
+    FalseCrash,
     /// A process is killed. It is restarted at the end of the fault.
+    ///
+    /// The other members usually notice the crash at once, but sometimes late or not at all.
     Crash,
     /// A machine loses power. Any part of its unsynced data may be lost.
     PowerLoss,
@@ -75,10 +79,11 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::Partition,
         Self::OneWay,
         Self::SlowLink,
+        Self::FalseCrash,
         Self::Crash,
         Self::PowerLoss,
         Self::Blackout,
@@ -128,6 +133,7 @@ impl Fault {
             Self::Partition => "partition",
             Self::OneWay => "one-way partition",
             Self::SlowLink => "slow link",
+            Self::FalseCrash => "false crash",
             Self::Crash => "crash",
             Self::PowerLoss => "power loss",
             Self::Blackout => "blackout",
@@ -298,7 +304,7 @@ pub enum Profile {
     Swarm,
     /// No faults.
     Calm,
-    /// Lost, duplicated and delayed envelopes, slow links and partitions.
+    /// Lost, duplicated and delayed envelopes, slow links, partitions and false crashes.
     Network,
     /// Crashes of processes, and power failures.
     Crash,
@@ -366,7 +372,7 @@ impl Profile {
             faults = with_envelope_faults(faults, &mut rng);
         }
         let groups: [(bool, &[Fault]); 5] = [
-            (network, &[Fault::Partition, Fault::OneWay, Fault::SlowLink]),
+            (network, &[Fault::Partition, Fault::OneWay, Fault::SlowLink, Fault::FalseCrash]),
             (crash, &[Fault::Crash, Fault::PowerLoss, Fault::Blackout]),
             (
                 disk,

@@ -140,6 +140,10 @@ impl Network {
         self.links.get_mut(from * self.members + to)
     }
 
+    pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
+        self.links.get(from * self.members + to).is_some_and(|link| link.cuts > 0)
+    }
+
     /// Cuts the link from one member to another. Each cut needs its own call of
     /// [`restore`](Self::restore).
     pub(super) fn cut(&mut self, from: usize, to: usize) {

@@ -5,6 +5,7 @@
 
 mod bystanders;
 mod clients;
+mod crashes;
 mod dropped_calls;
 mod failover;
 mod jobs;

@@ -105,7 +105,11 @@ impl LinkCarrier {
         let wake_at = match paused_until {
             Some(until) if now < until => Some(until),
             Some(_) => self.carry(&shared, now, context),
-            None => None,
+            None => {
+                // The connection was reset, or the process is dead and reports nothing.
+                self.link.report_closed();
+                None
+            }
         };
         // Only a link that has caught a panic has no timeout.
         let has_panicked = self.link.idle_timeout().is_zero();
@@ -145,7 +149,10 @@ impl LinkCarrier {
             }
             let read = shared.world.lock().read_socket(self.socket);
             match read {
-                Ok(bytes) if bytes.is_empty() => return None,
+                Ok(bytes) if bytes.is_empty() => {
+                    self.link.report_closed();
+                    return None;
+                }
                 Ok(bytes) => self.link.receive(&bytes),
                 Err(arrival) => break arrival,
             }

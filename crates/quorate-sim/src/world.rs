@@ -32,7 +32,7 @@ use crate::rng::{Seed, SimRng};
 
 use self::stranger::Stranger;
 use crate::trace::{Trace, TraceEvent};
-use quorate::internals::{Contact, Instant, MachineLimits, ReadStep, SearchMessage, nanos};
+use quorate::internals::{Contact, Input, Instant, MachineLimits, ReadStep, SearchMessage, nanos};
 use quorate::{Error, NodeId};
 
 /// The number of event loop iterations between two checks of a driver and its mailbox.
@@ -54,6 +54,13 @@ pub(super) enum SimEvent {
         to: usize,
         sender: Contact,
         message: Box<SearchMessage>,
+    },
+    /// The transport of a member reports that another one is gone.
+    Gone {
+        witness: usize,
+        generation: u64,
+        member: NodeId,
+        ended_at: Instant,
     },
     Iteration {
         node: usize,
@@ -154,6 +161,8 @@ pub(super) struct World {
     pub(super) delayed_until: u64,
     /// Whether the random faults that end a process are suspended.
     pub(super) suspends_crashes: bool,
+    /// Whether the faults have ever included false reports that a member is gone.
+    pub(super) had_false_crashes: bool,
     /// Whether a run is still founding its cluster.
     ///
     /// No bit rot is injected during that time, because a damaged member would need an operator if
@@ -241,6 +250,7 @@ impl World {
             lost: BTreeSet::new(),
             delayed_until: 0,
             suspends_crashes: false,
+            had_false_crashes: false,
             is_founding: false,
             holds_hellos: true,
         }
@@ -444,6 +454,11 @@ impl World {
             }
             SimEvent::ArriveSearch { to, sender, message, .. } => {
                 self.deliver_search(sender, to, message);
+            }
+            SimEvent::Gone { witness, generation, member, ended_at } => {
+                if self.is_current_generation(witness, generation) {
+                    self.deliver_hint(witness, Input::Gone { member, ended_at });
+                }
             }
             SimEvent::Iteration { node, generation } => self.on_iteration_due(node, generation),
             SimEvent::Alarm { node, generation } => self.on_alarm(node, generation),

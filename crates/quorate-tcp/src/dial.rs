@@ -131,6 +131,11 @@ pub(crate) fn check_accepted(frame: &Bytes) -> io::Result<()> {
     Err(io::Error::new(kind, reason.trim_start()))
 }
 
+/// Returns whether an attempt has shown that no process listens at the address.
+pub(crate) fn is_refusal(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::ConnectionRefused
+}
+
 /// Returns whether one of the two nodes has rejected the other one, which a person must resolve.
 ///
 /// The system reports a rule of a firewall as `PermissionDenied` too.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -29,6 +30,8 @@ pub(crate) trait NodeInbox: Send + Sync {
     fn deliver(&self, from: NodeId, envelope: Bytes) -> bool;
 
     fn report_unreachable(&self, peer: NodeId);
+
+    fn report_gone(&self, peer: NodeId, ended_at: Instant);
 
     fn deliver_from(&self, sender: &SearchHello, message: Bytes) -> quorate::Result<()>;
 
@@ -57,6 +60,10 @@ impl NodeInbox for Inbox {
 
     fn report_unreachable(&self, peer: NodeId) {
         Self::report_unreachable(self, peer);
+    }
+
+    fn report_gone(&self, peer: NodeId, ended_at: Instant) {
+        Self::report_gone(self, peer, ended_at);
     }
 
     fn deliver_from(&self, sender: &SearchHello, message: Bytes) -> quorate::Result<()> {

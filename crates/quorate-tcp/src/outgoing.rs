@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::address::AddressPart;
 use crate::codec::Hello;
-use crate::dial::{DialedConnection, check_accepted, greet, is_rejection};
+use crate::dial::{DialedConnection, check_accepted, greet, is_refusal, is_rejection};
 use crate::endpoint::{Endpoint, KnownPeer, OwnIds};
 use crate::frames::{MAX_PENDING_PINGS, send_queue};
 use crate::logging::log_event;
@@ -31,6 +31,8 @@ struct Backoff {
     last: Duration,
     /// Whether the current attempt was rejected.
     is_rejected: bool,
+    /// Whether the attempt has reached the host at each address, and found no process there.
+    is_refused: bool,
 }
 
 impl Backoff {
@@ -55,8 +57,9 @@ impl Outgoing {
     /// Connects and sends, and reconnects after each loss, until the queue is closed.
     pub(crate) async fn run(mut self) {
         let mut backoff = Backoff::default();
-        let mut is_lost = false;
+        let (mut is_lost, mut ended_at) = (false, None);
         let mut has_connected = self.known.has_connected.subscribe();
+        let is_urgent = self.lane == Lane::Urgent;
         loop {
             has_connected.mark_unchanged();
             if let Some(connection) = self.connect(&mut backoff).await {
@@ -66,6 +69,7 @@ impl Outgoing {
                 let began = Instant::now();
                 let lost = self.send(connection).await;
                 drop(counted);
+                ended_at = Some(Instant::now().into_std());
                 has_connected.mark_unchanged();
                 match lost {
                     Ok(()) => return,
@@ -76,9 +80,11 @@ impl Outgoing {
                     // attempt shows whether this is worth an event.
                     Err(_) => backoff = Backoff::default(),
                 }
+            } else if let Some(at) = ended_at.filter(|_| backoff.is_refused && is_urgent) {
+                self.endpoint.inbox.report_gone(self.known.peer.id, at);
             }
             // The log entries are in the bulk lane, so only its loss matters to the node.
-            if !is_lost && self.lane == Lane::Bulk {
+            if !is_lost && !is_urgent {
                 self.endpoint.inbox.report_unreachable(self.known.peer.id);
             }
             is_lost = true;
@@ -98,7 +104,7 @@ impl Outgoing {
 
     /// Finds the addresses of the member anew, because it may have moved, and tries all of them.
     async fn connect(&mut self, backoff: &mut Backoff) -> Option<DialedConnection> {
-        let known = Arc::clone(&self.known);
+        let (known, mut is_refused) = (Arc::clone(&self.known), None);
         for (part, host) in known.parts() {
             for target in known.targets(part, host).await {
                 let mut other_receiver = None;
@@ -106,6 +112,7 @@ impl Outgoing {
                     Ok(connection) => return Some(connection),
                     Err(error) => {
                         backoff.is_rejected = is_rejection(&error);
+                        is_refused = Some(is_refused != Some(false) && is_refusal(&error));
                         self.log_failure(&error);
                     }
                 }
@@ -118,6 +125,7 @@ impl Outgoing {
                 }
             }
         }
+        backoff.is_refused = is_refused == Some(true);
         // If no name was resolved, nothing has recorded the failure yet.
         known.outage.lock().lanes.insert(self.lane);
         None

@@ -23,7 +23,7 @@ fn new_leases() -> LeaseAgent {
 // ---- managed leases and renewals
 
 fn terms() -> LeaseTerms {
-    LeaseTerms { ttl: 9_000, granted_at: Index::new(3), scope: Bytes::new() }
+    LeaseTerms { ttl: 9_000, granted_at: Index::new(3), scope: Bytes::new(), is_tied: false }
 }
 
 fn manage(leases: &mut LeaseAgent, now: Instant) -> Arc<ManagedLease> {

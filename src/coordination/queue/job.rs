@@ -125,7 +125,8 @@ impl<T: ?Sized> Job<T> {
 
     /// Returns the time until which the session of the claim is valid without another renewal.
     ///
-    /// A time limit or a cancellation can end the claim earlier.
+    /// A time limit or a cancellation can end the claim earlier. If the session
+    /// [ends on a crash](crate::lease::OpenSession::end_on_crash), the time is never in the future.
     pub fn valid_until(&self) -> Instant {
         self.claim.fence.valid_until()
     }

@@ -67,8 +67,8 @@ use crate::error::Error;
 /// # The work
 ///
 /// The work is an async closure. It can borrow shared references, such as `&self`, also in a
-/// spawned task. Each run has its own clone of the closure, so state that must outlast a loss
-/// belongs in the store, or behind a reference to a mutex or an atomic.
+/// spawned task. Each run has its own clone of the closure. To keep state across a loss, put it in
+/// the store or in a mutex.
 ///
 /// The work owns the guard that it receives, and can pass it to other tasks. That guard does not
 /// keep the role, and dropping it does not release the role. Work that releases it, or resigns,
@@ -106,11 +106,13 @@ struct RoleOptions {
     ttl: Duration,
     grace: Duration,
     stall_timeout: Option<Duration>,
+    ends_on_crash: bool,
 }
 
 impl Default for RoleOptions {
     fn default() -> Self {
-        Self { ttl: Duration::from_secs(10), grace: Duration::from_secs(5), stall_timeout: None }
+        let (ttl, grace) = (Duration::from_secs(10), Duration::from_secs(5));
+        Self { ttl, grace, stall_timeout: None, ends_on_crash: false }
     }
 }
 
@@ -150,6 +152,15 @@ where
     /// The default is 10 s. A TTL below the [minimum](crate::lease::OpenSession) is raised.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.control.change_options(|options| options.ttl = ttl);
+        self
+    }
+
+    /// Frees the role as soon as the cluster sees that this process is gone, before the TTL passes.
+    ///
+    /// Fenced writes and tokens stay safe, but `valid_until` promises nothing: see
+    /// [`OpenSession::end_on_crash`](crate::lease::OpenSession::end_on_crash).
+    pub fn end_on_crash(self) -> Self {
+        self.control.change_options(|options| options.ends_on_crash = true);
         self
     }
 

@@ -78,7 +78,9 @@ impl TenureRunner {
         check_options(&options)?;
         while let Some(stop) = self.control.start_tenure() {
             let mut held_for = Duration::ZERO;
-            let result = match run_unless(stop.raised(), store.session(options.ttl)).await {
+            let open = store.session(options.ttl);
+            let open = if options.ends_on_crash { open.end_on_crash() } else { open };
+            let result = match run_unless(stop.raised(), open).await {
                 Err(()) => break,
                 Ok(Err(error)) => Err(error),
                 Ok(Ok(session)) => {

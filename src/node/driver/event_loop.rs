@@ -113,12 +113,18 @@ impl Driver {
         // `NodeCore::handle`).
         let now = read_clock();
         // Process reports of durable writes first, then messages from peers, then new requests.
+        let mut crashes = Vec::new();
         while let Some(report) = self.batch.reports.pop_front() {
-            self.core.handle(now, report)?;
+            match report {
+                // The last envelopes of that member would void the report.
+                Input::Gone { .. } => crashes.push(report),
+                report => self.core.handle(now, report)?,
+            }
         }
         while let Some(envelope) = self.batch.envelopes.pop_front() {
             self.core.handle(now, Input::Deliver(envelope))?;
         }
+        crashes.into_iter().try_for_each(|report| self.core.handle(now, report))?;
         self.batch.envelopes.shrink_to(KEPT_ENVELOPES);
         self.write_queue.expire(now, &self.core);
         while let Some(request) = self.next_request(now) {

@@ -156,7 +156,9 @@ impl Mailbox {
             Request::EndSessions | Request::Leave | Request::Values { is_limited: false, .. }
         );
         let has_reserve = || match &request {
-            Request::Write(payload) => Command::encoded_is_renewal(payload) || is_release(&request),
+            Request::Write(payload) => {
+                Command::encoded_keeps_leases(payload) || is_release(&request)
+            }
             request => matches!(request, Request::KeepAlive(_)),
         };
         if is_limited

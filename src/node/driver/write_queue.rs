@@ -276,7 +276,7 @@ impl WriteQueue {
 /// Sets the cost of a write. Returns false for a request that never waits.
 fn estimate(request: &mut PendingRequest, machine: &StateMachine) -> bool {
     let Request::Write(payload) = &request.request else { return false };
-    if Command::encoded_is_renewal(payload) && payload.len() <= MAX_RENEWAL_BYTES {
+    if Command::encoded_keeps_leases(payload) && payload.len() <= MAX_RENEWAL_BYTES {
         return false;
     }
     request.cost = write_cost(payload, machine);

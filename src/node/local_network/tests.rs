@@ -23,6 +23,8 @@ impl<F: Fn(NodeId, Bytes) + Send + Sync> EnvelopeReceiver for TestNode<F> {
 
     fn report_unreachable(&self, _: NodeId) {}
 
+    fn report_gone(&self, _: NodeId, _: std::time::Instant) {}
+
     fn deliver_from(&self, name: &str, address: &str, message: Bytes) -> Result<()> {
         let text = format!("{} from {name} at {address}", String::from_utf8_lossy(&message));
         self.deliver(NodeId::default(), text.into())

@@ -70,7 +70,8 @@ impl ClientBalancer {
         if cx.now < self.probe_at || cx.route.is_none() || self.probe.is_some() {
             return None;
         }
-        let is_worthwhile = self.clients >= MIN_CLIENTS;
+        // A move that takes too long would end the tied leases.
+        let is_worthwhile = self.clients >= MIN_CLIENTS && !cx.has_tied_leases;
         self.round = self.round.saturating_add(u32::from(is_worthwhile));
         self.plan_probe(cx);
         is_worthwhile.then(|| {
@@ -124,8 +125,8 @@ impl ClientBalancer {
 impl ProbeLink {
     pub(super) fn new(client: Arc<Client>, number: u64) -> Self {
         // A member welcomes a client without a cluster only after a linearizable read.
-        let (mut stream, (cluster, seen)) = (LinkStream::default(), Default::default());
-        let hello = ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen };
+        let (mut stream, (cluster, seen, link)) = (LinkStream::default(), Default::default());
+        let hello = ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen, link };
         stream.send(Lane::Bulk, &hello);
         Self { client, number, stream }
     }

@@ -14,7 +14,7 @@ use super::outage::{ClientOutage, UNCONFIRMED};
 use super::state::ClientContext;
 use crate::error::Error;
 use crate::format::FormatRange;
-use crate::remote::frame::ClientFrame;
+use crate::remote::frame::{ClientFrame, LinkIdentity};
 use crate::remote::link::LinkFailure;
 use crate::time::Instant;
 
@@ -140,6 +140,18 @@ impl ClientConnection {
         (self.open_at, self.position) = (cx.now.after(self.pause(cx)), self.position + 1);
     }
 
+    /// Like [`fail`](Self::fail), for a link that the transport or the member has ended.
+    ///
+    /// A client with tied leases tries a working member once more. That member may have started the
+    /// grace, and the next one may be silent.
+    pub(super) fn on_broken(&mut self, cx: &mut ClientContext, number: u64, failure: LinkFailure) {
+        let (position, stays) = (self.position, cx.has_tied_leases && self.attempts == 0);
+        self.fail(cx, number, failure);
+        if stays {
+            self.position = position;
+        }
+    }
+
     /// Leaves the current member for the one at a later position.
     pub(super) fn move_by(&mut self, cx: &mut ClientContext, distance: usize) {
         let Some(number) = cx.route else { return };
@@ -214,10 +226,12 @@ impl ClientConnection {
 
     /// Returns the hello if the link has not sent it yet.
     pub(super) fn take_hello(&mut self, cx: &ClientContext) -> Option<ClientFrame> {
+        let process = cx.info.client.filter(|_| cx.has_tied_leases);
         let hello = ClientFrame::Hello {
             formats: FormatRange::SUPPORTED,
             cluster: cx.info.cluster,
             seen: cx.info.revision,
+            link: LinkIdentity { number: self.last_number, process },
         };
         (!std::mem::replace(&mut self.link.as_mut()?.has_greeted, true)).then_some(hello)
     }

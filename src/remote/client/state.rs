@@ -90,6 +90,8 @@ pub(super) struct ClientContext {
     pub(super) wakeups: ClientWakeups,
     /// Whether the link may have something to send.
     pub(super) has_output: bool,
+    /// Whether the client has ever requested a lease that is tied to its process.
+    pub(super) has_tied_leases: bool,
     /// Ends the client with this error for all calls.
     pub(super) end: Option<Error>,
     last_id: u64,
@@ -117,6 +119,7 @@ impl ClientState {
             completed: Vec::new(),
             wakeups: ClientWakeups::default(),
             has_output: false,
+            has_tied_leases: false,
             end: None,
             last_id: 0,
         };
@@ -366,7 +369,7 @@ impl ClientState {
     /// Ends a link. If the client then counts as refused, this fails all calls and watchers.
     pub(super) fn fail_link(&mut self, link: u64, failure: LinkFailure) {
         let cx = &mut self.cx;
-        self.connection.fail(cx, link, failure);
+        self.connection.on_broken(cx, link, failure);
         if let Err(refusal) = self.connection.check_not_refused() {
             self.writes.fail_callers(cx, &refusal);
             self.lookups.fail_all(cx, &refusal);
@@ -390,6 +393,7 @@ impl ClientState {
     /// Ends a probe, and moves to its member if that has fewer clients.
     pub(super) fn on_probe_answer(&mut self, number: u64, answer: Option<&MemberMessage>) {
         let is_better = self.balancer.on_answer(&mut self.cx, number, answer);
+        let is_better = is_better && !self.cx.has_tied_leases;
         if is_better && self.closing.is_none() && self.writes.bytes() <= MAX_MOVED_BYTES {
             self.connection.move_by(&mut self.cx, self.balancer.distance());
         }

@@ -92,6 +92,7 @@ impl ClientWrites {
         let is_physical = matches!(request, Request::Compact(_));
         self.callers.insert(id, WriteCaller { response, bytes, is_physical });
         self.bytes += bytes;
+        cx.has_tied_leases |= matches!(&request, Request::OpenLease(opening) if opening.is_tied);
         if let Request::KeepAlive(lease) = request {
             self.leases.keep_alive(cx, id, lease, deadline);
         } else {

@@ -44,6 +44,7 @@ impl ServedClient {
             return Err(Error::new(ErrorKind::Foreign, text));
         }
         let format = link_format(info.format, limits.formats, formats)?;
+        self.presence.lock().report_connection();
         let (BackendInfo { cluster, member, .. }, links) = (info, &self.server.links);
         let clients = links.load(Ordering::Relaxed);
         Ok(MemberMessage::Welcome { format, cluster, member, limits, clients })

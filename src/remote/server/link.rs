@@ -68,6 +68,8 @@ pub(super) struct MemberLink {
     ping: Option<u64>,
     /// When the last pong was sent.
     ponged_at: Instant,
+    /// Whether the client has waited so long for that pong that it may have left.
+    was_silent: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -98,6 +100,7 @@ impl MemberLink {
             waits: LinkTasks::default(),
             watchers: LinkWatchers::default(),
             ping: None,
+            was_silent: false,
         }
     }
 
@@ -156,7 +159,8 @@ impl MemberLink {
                     self.relay(lane, write, bytes)?;
                 }
                 _ if lane == Lane::Urgent => return Err(Malformed { what: "urgent frame" }),
-                (LinkStage::New, ClientFrame::Hello { formats, cluster, seen }) => {
+                (LinkStage::New, ClientFrame::Hello { formats, cluster, seen, link }) => {
+                    self.client.presence.lock().on_hello(link);
                     self.greet(formats, cluster, seen);
                 }
                 (LinkStage::Welcomed(_), frame) => self.process(frame, bytes)?,
@@ -340,7 +344,8 @@ impl MemberLink {
         let is_arriving =
             self.stream.unread_bytes() > 0 && now.since(self.ponged_at) >= timeout / 2;
         let Some(number) = self.ping.take().or(is_arriving.then_some(0)) else { return };
-        self.ponged_at = now;
+        (self.was_silent, self.ponged_at) = (now.since(self.ponged_at) >= timeout, now);
+        self.client.presence.lock().report_connection();
         self.confirm_state();
         let watches = server.backend.watches();
         let matched = if self.watchers.bytes() > 0 { watches.catch_up() } else { Revision::new(0) };
@@ -471,6 +476,15 @@ impl LinkEnd for MemberLink {
     }
 
     fn fail(&mut self, _: LinkFailure) {}
+
+    fn report_closed(&mut self) {
+        let timeout = self.limits.election_timeout;
+        let is_silent = self.was_silent || self.client.store.now().since(self.ponged_at) >= timeout;
+        let is_welcomed = matches!(self.stage, LinkStage::Welcomed(_));
+        if is_welcomed && !is_silent && self.is_current_within(timeout) {
+            self.client.presence.lock().report_gone();
+        }
+    }
 }
 
 impl Drop for MemberLink {

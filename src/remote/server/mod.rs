@@ -3,6 +3,7 @@
 mod greeting;
 mod link;
 mod lookups;
+mod presence;
 mod relay;
 mod tasks;
 mod watchers;
@@ -14,11 +15,13 @@ use bytes::Bytes;
 
 use self::greeting::RefusedLink;
 use self::link::MemberLink;
+use self::presence::LinkPresence;
 use super::Link;
 use crate::api::{Access, Store};
 use crate::backend::Backend;
 use crate::error::Error;
 use crate::membership::MAX_NAME_BYTES;
+use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicU64, AtomicUsize};
 
 /// Serves the [clients](crate::client) of a node. Created by
@@ -84,6 +87,7 @@ impl ClientServer {
                 .store
                 .restricted(access.of_client(name.clone()))
                 .with_share(name.clone()),
+            presence: Mutex::new(LinkPresence::new(&self.shared.store, name.clone())),
             name,
             server: Arc::clone(&self.shared),
             scan_turn: tasks::ScanTurn::default(),
@@ -115,4 +119,5 @@ struct ServedClient {
     store: Store,
     server: Arc<ClientServerShared>,
     scan_turn: tasks::ScanTurn,
+    presence: Mutex<LinkPresence>,
 }

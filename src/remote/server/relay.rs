@@ -41,6 +41,8 @@ impl ServedClient {
             _ => {}
         }
         let payload = encode_relayed(&self.store, &command, restriction)?;
+        let process = if let Command::Grant { process, .. } = command { process } else { None };
+        process.into_iter().for_each(|id| self.presence.lock().on_grant(id));
         let limits = self.store.limits();
         let response = if is_physical && matches!(command, Command::Compact { .. }) {
             submit(&self.store, Request::Compact(payload), timeout).await?
@@ -64,6 +66,9 @@ impl ServedClient {
             }
             response => response,
         };
+        if process.is_some() && matches!(response, CommandResponse::Granted { .. }) {
+            self.presence.lock().on_granted();
+        }
         self.store.check_response_size(|| response.data_bytes()).map_err(response_lost)?;
         Ok(response)
     }

@@ -1,5 +1,7 @@
 //! What consensus offers to change the members.
 
+use raft::StateRole;
+
 use super::{Consensus, ProposeError, conf};
 use crate::entry::ConfStep;
 use crate::ids::{Index, NodeId, Term};
@@ -25,6 +27,23 @@ impl Consensus {
     pub fn step_down(&mut self) {
         let raft = &mut self.raw_node.raft;
         raft.become_follower(raft.term, raft::INVALID_ID);
+    }
+
+    /// Returns the term and the index of the last entry, if this member can campaign now.
+    pub fn candidacy(&self) -> Option<(Term, Index)> {
+        let raft = &self.raw_node.raft;
+        let can_campaign = raft.promotable() && self.may_campaign();
+        can_campaign.then(|| (Term::new(raft.raft_log.last_term()), self.last_index()))
+    }
+
+    /// Asks for pre-votes now, unless this member knows a leader or waits for votes.
+    pub fn campaign_if_leaderless(&mut self) {
+        let raft = &self.raw_node.raft;
+        let is_idle = raft.leader_id == raft::INVALID_ID && raft.state != StateRole::Candidate;
+        if is_idle && self.candidacy().is_some() {
+            // After an error the election timeout applies.
+            drop(self.raw_node.campaign());
+        }
     }
 
     /// Returns the last committed entry that a member has acknowledged to this leader.

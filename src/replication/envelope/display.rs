@@ -37,6 +37,7 @@ impl fmt::Display for EnvelopeBody {
                 write!(f, "hello of boot {}, view {}", hello.boot, hello.view.version)?;
                 hello.reply.iter().try_for_each(|reply| write!(f, ": {:?}", reply.verdict))
             }
+            Self::Crash(report) => write!(f, "crash of boot {}", report.boot),
             Self::Progress(_) => f.write_str("progress of the members"),
         }
     }

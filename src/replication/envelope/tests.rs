@@ -44,6 +44,11 @@ fn bodies() -> Vec<EnvelopeBody> {
         EnvelopeBody::ReadIndexResponse { request: 5, index: Index::new(6) },
         EnvelopeBody::Chunk { transfer: 1, offset: 2, bytes },
         EnvelopeBody::DiskFull { allows_cleanup: true },
+        EnvelopeBody::Crash(CrashReport {
+            member: NodeId::new(3),
+            boot: BootId::new(4),
+            last_entry: Some((Term::new(2), Index::new(9))),
+        }),
         EnvelopeBody::Hash {
             report: HashReport { index: Index::new(9), term: Term::new(2), hash: 5 },
             wants_reply: true,

@@ -2,11 +2,12 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::format::{Format, FormatRange};
-use crate::mvcc::RangeSet;
 use crate::mvcc::tests::fixtures::assert_fixture;
+use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
 use crate::state_machine::KeyIdentity;
 use crate::state_machine::queue::{ClaimRef, JobChange, NewJob, RetryPolicy};
 use crate::state_machine::reserved::ReservedKind;
+use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget};
 use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand};
 use crate::test_effort::proptest_cases;
 
@@ -128,6 +129,8 @@ fn samples() -> Vec<Command> {
     let delete = |range, prev| Command::Delete(DeleteCommand { range, prev });
     let (lease, scope) = (LeaseId::new, || Bytes::from_static(b"a/"));
     let grant = |id| (lease(id), Index::new(id));
+    let client = || LeaseProcess::Client { name: "app".into(), id: 5 };
+    let member = LeaseProcess::of_member(NodeId::new(2), BootId::new(6));
     let others = vec![
         put(b"key", b"value", 0, false),
         put(b"\0", b"", u64::MAX, true),
@@ -136,8 +139,13 @@ fn samples() -> Vec<Command> {
         delete(KeyRange::all(), false),
         delete(KeyRange::from("b".."a"), false),
         Command::Compact { revision: Revision::new(1 << 40) },
-        Command::Grant { lease: lease(0), ttl: 1, scope: Bytes::new() },
-        Command::Grant { lease: lease(u64::MAX), ttl: MAX_TTL_MS, scope: scope() },
+        Command::Grant { lease: lease(0), ttl: 1, scope: Bytes::new(), process: None },
+        Command::Grant {
+            lease: lease(u64::MAX),
+            ttl: MAX_TTL_MS,
+            scope: scope(),
+            process: Some(5),
+        },
         Command::Revoke { lease: lease(0), granted_at: Index::default(), scope: Bytes::new() },
         Command::Revoke { lease: lease(7), granted_at: Index::new(u64::MAX), scope: scope() },
         Command::Renew { leases: Vec::new(), scope: Bytes::new() },
@@ -147,6 +155,9 @@ fn samples() -> Vec<Command> {
         Command::Continue,
         Command::CheckState,
         Command::OpenOrigin { name: scope() },
+        Command::ProcessGone { process: client(), link: 2, grace: u64::MAX },
+        Command::ProcessGone { process: member, link: 0, grace: 0 },
+        Command::ProcessConnected { process: client(), link: 3 },
         Command::SetAttributes([].into()),
         Command::SetAttributes([(scope(), Some(scope())), ("other".into(), None)].into()),
     ];
@@ -285,7 +296,8 @@ fn commands_match_their_fixture() {
 #[test]
 fn an_invalid_ttl_is_rejected() {
     for ttl in [0, MAX_TTL_MS + 1, u64::MAX] {
-        let grant = Command::Grant { lease: LeaseId::new(1), ttl, scope: Bytes::new() };
+        let grant =
+            Command::Grant { lease: LeaseId::new(1), ttl, scope: Bytes::new(), process: None };
         assert_eq!(
             decode_command(payload(&grant)),
             Err(Malformed { what: "content of a command" })
@@ -309,7 +321,11 @@ fn an_encoded_command_shows_whether_it_reads_the_clock() {
             || matches!(&command, Command::ExtendedPut(put) if put.ttl > 0)
             || matches!(
                 command,
-                Command::Grant { .. } | Command::Renew { .. } | Command::Job(_) | Command::Claim(_)
+                Command::Grant { .. }
+                    | Command::Renew { .. }
+                    | Command::Job(_)
+                    | Command::Claim(_)
+                    | Command::ProcessGone { .. }
             );
         assert_eq!(command.reads_clock(), begins, "{command:?}");
         assert_eq!(Command::encoded_reads_clock(&payload(&command)), begins, "{command:?}");

@@ -266,7 +266,7 @@ proptest! {
 }
 
 fn grant(id: u64, ttl: u64) -> Command {
-    Command::Grant { lease: LeaseId::new(id), ttl, scope: Bytes::new() }
+    Command::Grant { lease: LeaseId::new(id), ttl, scope: Bytes::new(), process: None }
 }
 
 fn revoke(id: u64, granted_at: Index) -> Command {
@@ -279,7 +279,7 @@ fn renew(ids: impl IntoIterator<Item = u64>) -> Command {
 }
 
 fn terms(ttl: u64, granted_at: u64) -> LeaseTerms {
-    LeaseTerms { ttl, granted_at: Index::new(granted_at), scope: Bytes::new() }
+    LeaseTerms { ttl, granted_at: Index::new(granted_at), scope: Bytes::new(), is_tied: false }
 }
 
 /// LSE-9, LSE-14: a put cannot name an expired lease, even if no tick has deleted it yet.

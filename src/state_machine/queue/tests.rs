@@ -48,7 +48,7 @@ fn claim_command(time_limit: u64) -> Command {
 }
 
 fn grant() -> Command {
-    Command::Grant { lease: LEASE, ttl: 30, scope: Bytes::new() }
+    Command::Grant { lease: LEASE, ttl: 30, scope: Bytes::new(), process: None }
 }
 
 /// A state machine whose clock is current, and that applies each command as a new proposal.

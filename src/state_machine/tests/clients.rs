@@ -118,7 +118,8 @@ fn a_backup_has_no_origins() {
 fn a_filter_selects_leases_by_scope_owner_and_keys() {
     let mut machine = machine_with_client();
     for (id, scope, sequence) in [(1, "", None), (2, "", Some(1)), (3, "b", Some(2))] {
-        let grant = Command::Grant { lease: LeaseId::new(id), ttl: 9, scope: scope.into() };
+        let grant =
+            Command::Grant { lease: LeaseId::new(id), ttl: 9, scope: scope.into(), process: None };
         propose(&mut machine, 1, &grant, sequence);
     }
     for (key, lease) in [("a", 2), ("b1", 2), ("b2", 3)] {

@@ -404,7 +404,9 @@ fn parse_lease_command(
         numbers.push(word.parse::<u64>()?);
     }
     match (name, &*numbers) {
-        ("grant", [id, ttl]) => Ok(Command::Grant { lease: LeaseId::new(*id), ttl: *ttl, scope }),
+        ("grant", [id, ttl]) => {
+            Ok(Command::Grant { lease: LeaseId::new(*id), ttl: *ttl, scope, process: None })
+        }
         ("revoke", [id]) => Ok(Command::Revoke { lease: LeaseId::new(*id), granted_at, scope }),
         ("renew", ids) => {
             let leases = ids.iter().map(|id| (LeaseId::new(*id), granted_at)).collect();

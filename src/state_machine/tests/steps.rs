@@ -211,7 +211,7 @@ fn lease_command() -> impl Strategy<Value = Command> {
         OpCommand::Put(PutCommand { lease, ..put })
     };
     prop_oneof![
-        Just(Command::Grant { lease, ttl: 1000, scope: Bytes::new() }),
+        Just(Command::Grant { lease, ttl: 1000, scope: Bytes::new(), process: None }),
         (0..KEYS).prop_map(move |first| txn((first..first + 9).map(leased).collect())),
         (0_u64..1500).prop_map(|advance| Command::Tick { advance }),
         Just(Command::Revoke { lease, granted_at: Index::default(), scope: Bytes::new() }),

@@ -29,6 +29,7 @@
 
 mod check;
 mod decide;
+mod encoding;
 mod extended_put;
 mod read;
 mod run;

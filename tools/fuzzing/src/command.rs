@@ -288,7 +288,7 @@ pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
         7 => Command::Txn(draw.txn(NESTED)),
         8 => {
             let ttl = draw.input.number().clamp(1, MAX_TTL_MS);
-            Command::Grant { lease: draw.lease(), ttl, scope: draw.scope() }
+            Command::Grant { lease: draw.lease(), ttl, scope: draw.scope(), process: None }
         }
         9 => {
             let (lease, granted_at) = (draw.lease(), granted_at(draw.input));

@@ -99,6 +99,9 @@ pub(crate) struct LoadOptions {
     /// The number of leader failures in the workload `failover`
     #[arg(long, default_value_t = 10)]
     pub(crate) failovers: u64,
+    /// In `failover`, lets the process fall silent like a lost machine, instead of crashing
+    #[arg(long)]
+    pub(crate) silent: bool,
     /// The heartbeat interval
     #[arg(long = "heartbeat-ms", value_name = "MS", default_value = "100", value_parser = millis)]
     pub(crate) heartbeat: Duration,

@@ -198,18 +198,22 @@ impl LoadCluster {
         self.local.iter().for_each(|network| network.add_address(old, new));
     }
 
-    /// Isolates a member from all others, and returns the time of the isolation.
-    pub(crate) fn isolate(&self, index: usize) -> BoxResult<Instant> {
-        let node = self.nodes.get(index).ok_or("unknown member")?;
+    /// Drops a member without closing it, and returns the time just before.
+    ///
+    /// If the failure is silent, the other members receive no report of it.
+    pub(crate) fn fail(&mut self, index: usize, is_silent: bool) -> BoxResult<Instant> {
         let network = self.local.as_ref().ok_or("this workload requires --network local")?;
-        network.isolate(node.id());
-        Ok(Instant::now())
+        let failed_at = Instant::now();
+        if is_silent {
+            network.isolate(self.node(index)?.id());
+        }
+        drop(self.nodes.remove(index));
+        Ok(failed_at)
     }
 
-    /// Restarts an isolated member, and connects it to the others again.
+    /// Restarts a member that has failed, and connects it to the others again.
     pub(crate) fn restart(&mut self, index: usize) -> BoxResult<()> {
         let member = self.members.get(index).ok_or("unknown member")?;
-        self.nodes.remove(index).close(CLOSE_TIMEOUT).wait()?;
         let node = self.network.open(member)?;
         self.nodes.insert(index, node);
         self.local.iter().for_each(LocalNetwork::heal_all);

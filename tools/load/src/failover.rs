@@ -2,12 +2,13 @@
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate::election::Leadership;
 use quorate::{Session, Store};
 
 use crate::BoxResult;
+use crate::args::LoadOptions;
 use crate::bench::Bench;
 use crate::histogram::LatencyHistogram;
 use crate::report::{MeasurementSummary, Meter, ResultRecord};
@@ -22,9 +23,9 @@ const LEADER_KEY: &str = "work";
 /// The pause before and after each failover.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Opens a session with the minimum TTL, and waits until the session has won the election.
+/// Opens a session with the minimum TTL that ends on a crash, and waits until it is elected.
 fn campaign(store: &Store) -> quorate::Result<(Session, Leadership)> {
-    let session = store.session(Duration::ZERO).wait()?;
+    let session = store.session(Duration::ZERO).end_on_crash().wait()?;
     let leadership = store.election(ELECTION).campaign(&session, "").wait()?;
     Ok((session, leadership))
 }
@@ -64,18 +65,38 @@ fn start_candidates(stores: Vec<Store>) -> BoxResult<Receiver<quorate::Result<In
     Ok(written)
 }
 
+/// Waits, so that a failure meets the heartbeats and the renewals at a random point.
+pub(crate) fn pause_at_random() {
+    let nanos = UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos();
+    thread::sleep(
+        PAUSE + Duration::from_millis(fastrand::Rng::with_seed(nanos.into()).u64(..2000)),
+    );
+}
+
+/// Adds the durations of the failovers in milliseconds, and the settings that determine them.
+pub(crate) fn add_times(record: &mut ResultRecord, options: &LoadOptions, mut times: Vec<f64>) {
+    times = times.into_iter().map(|time| (time * 10.0).round() / 10.0).collect();
+    times.sort_by(f64::total_cmp);
+    record.set("median_ms", times.get(times.len() / 2).copied());
+    record.set("min_ms", times.first().copied());
+    record.set("max_ms", times.last().copied());
+    record.set("failover_ms", times);
+    record.set("silent", options.silent);
+    record.seconds("heartbeat_s", options.heartbeat);
+    record.seconds("election_s", options.election);
+}
+
 impl Bench {
     /// Measures how long writes and elections are unavailable after the leader fails.
     ///
-    /// The benchmark abruptly isolates the leader, which looks to the other members like a killed
-    /// process or a lost machine. `failover-kill` is the time until another member acknowledges a
-    /// put. To measure it, the benchmark sends a new put to each other member every few
-    /// milliseconds. `failover-election` is the time until the next leader of an
+    /// The leader crashes, or with `--silent` vanishes. `failover-kill` is the time until another
+    /// member acknowledges a put. To measure it, the benchmark sends a new put to each other member
+    /// every few milliseconds. `failover-election` is the time until the next leader of an
     /// [`Election`](quorate::election::Election) has written a key.
     pub(crate) fn failovers(&mut self) -> BoxResult<()> {
         self.fail_over("failover-kill", |bench, leader| {
             let survivors = bench.cluster.stores_except(leader);
-            let begun = bench.cluster.isolate(leader)?;
+            let begun = bench.cluster.fail(leader, bench.options.silent)?;
             bench.first_put(&survivors).map(|at| at - begun)
         })?;
         self.fail_over("failover-election", |bench, leader| {
@@ -83,41 +104,34 @@ impl Bench {
             let (_session, leadership) = campaign(&bench.cluster.store(leader)?)?;
             let written = start_candidates(survivors)?;
             leadership.store().put(LEADER_KEY, "x").wait()?;
-            let begun = bench.cluster.isolate(leader)?;
+            let begun = bench.cluster.fail(leader, bench.options.silent)?;
             Ok(written.recv_timeout(FAILOVER_TIMEOUT)?? - begun)
         })
     }
 
     /// Calls `run_once` as many times as `--failovers` specifies, and prints the durations.
-    pub(crate) fn fail_over(
+    fn fail_over(
         &mut self,
         name: &str,
-        run_once: impl Fn(&Self, usize) -> BoxResult<Duration>,
+        run_once: impl Fn(&mut Self, usize) -> BoxResult<Duration>,
     ) -> BoxResult<()> {
         if self.cluster.members() < 3 {
             return Err(format!("{name} requires --members 3 or more").into());
         }
-        let mut random = fastrand::Rng::with_seed(u64::from(std::process::id()));
         let (mut latencies, mut times) = (LatencyHistogram::new(), Vec::new());
         let meter = Meter::start(&self.cluster);
         let begun = Instant::now();
         for _ in 0..self.options.failovers {
             let leader = self.cluster.leader()?;
-            thread::sleep(PAUSE + Duration::from_millis(random.u64(..1000)));
+            pause_at_random();
             let took = run_once(self, leader)?;
             latencies.add(took);
-            times.push((took.as_secs_f64() * 1e4).round() / 10.0);
+            times.push(took.as_secs_f64() * 1e3);
             self.cluster.restart(leader)?;
             thread::sleep(PAUSE);
         }
-        times.sort_by(f64::total_cmp);
         let mut extra_fields = ResultRecord::new();
-        extra_fields.set("median_ms", times.get(times.len() / 2).copied());
-        extra_fields.set("min_ms", times.first().copied());
-        extra_fields.set("max_ms", times.last().copied());
-        extra_fields.set("failover_ms", times);
-        extra_fields.seconds("heartbeat_s", self.options.heartbeat);
-        extra_fields.seconds("election_s", self.options.election);
+        add_times(&mut extra_fields, &self.options, times);
         let summary = MeasurementSummary {
             workload: name,
             concurrency: 1,

@@ -57,9 +57,25 @@ impl Cluster {
     }
 
     /// Kills the process of a member. Its disk keeps all written data, even if it was not synced.
+    ///
+    /// The other members notice the crash at once, unless their links to it are cut.
     pub fn crash(&self, member: &str) -> Result<()> {
         let position = self.position(member)?;
-        self.shared.world.lock().crash(position, false);
+        let mut world = self.shared.world.lock();
+        for witness in 0..world.nodes.len() {
+            world.report_gone(position, witness, Duration::ZERO);
+        }
+        world.crash(position, false);
+        Ok(())
+    }
+
+    /// Lets the transport of `witness` [report](quorate::Inbox::report_gone) that a member is gone.
+    ///
+    /// The connection ends now, and the report arrives after `delay`. If the member is running, the
+    /// report is false, as behind a firewall that rejects connections.
+    pub fn report_gone(&self, member: &str, witness: &str, delay: Duration) -> Result<()> {
+        let (position, witness) = (self.position(member)?, self.position(witness)?);
+        self.shared.world.lock().report_gone(position, witness, delay);
         Ok(())
     }
 

@@ -31,7 +31,7 @@ impl Scenario {
     }
 
     /// Returns a client that is connected to `member`, and has an origin.
-    fn client(&self, name: &str, member: &str) -> Store {
+    pub(super) fn client(&self, name: &str, member: &str) -> Store {
         let store = self.wait(self.cluster.connect(name, Access::all())).unwrap();
         while self.cluster.member_of(name).as_deref() != Some(member) {
             self.cluster.reset_connection(name).unwrap();

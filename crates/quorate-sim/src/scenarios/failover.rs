@@ -19,6 +19,7 @@ const SESSIONS_PER_MEMBER: u32 = 14;
 #[derive(Clone, Copy, Debug)]
 enum LeaderLoss {
     Crash,
+    PowerLoss,
     Transfer,
     Isolation,
     /// The process of the leader stops for a while.
@@ -26,8 +27,9 @@ enum LeaderLoss {
     SlowDisk,
 }
 
-const LEADER_LOSSES: [LeaderLoss; 5] = [
+const LEADER_LOSSES: [LeaderLoss; 6] = [
     LeaderLoss::Crash,
+    LeaderLoss::PowerLoss,
     LeaderLoss::Transfer,
     LeaderLoss::Isolation,
     LeaderLoss::Pause,
@@ -63,6 +65,7 @@ impl OpenSessions {
         let leader = cluster.wait_for_leader().unwrap();
         match loss {
             LeaderLoss::Crash => cluster.crash(&leader).unwrap(),
+            LeaderLoss::PowerLoss => cluster.cut_power(&leader).unwrap(),
             LeaderLoss::Transfer => {
                 let to = cluster.names().into_iter().find(|name| *name != leader).unwrap();
                 let transfer =
@@ -87,7 +90,7 @@ impl OpenSessions {
         assert_ne!(cluster.wait_for_leader().unwrap(), leader, "{loss:?}");
         let lost = sessions.iter().filter(|(_, session)| session.is_lost()).count();
         assert_eq!(lost, 0, "lost of {} sessions (TTL {ttl:?}): {loss:?}", sessions.len());
-        if matches!(loss, LeaderLoss::Crash) {
+        if matches!(loss, LeaderLoss::Crash | LeaderLoss::PowerLoss) {
             cluster.start(&leader).unwrap();
         }
         cluster.heal();
@@ -106,10 +109,10 @@ fn keep_sessions_through_elections(members: usize, heartbeat_ms: u64, election_m
         let cluster = cluster.faults(Faults::none().delay(delay.clone())).build().unwrap();
         cluster.wait_for_leader().unwrap();
         let mut open = OpenSessions { cluster, sessions: Vec::new(), ttl: Duration::ZERO };
-        for round in 0..15 {
+        for round in 0..18 {
             open.open_missing_sessions();
             // Each election begins at a different offset from the last renewals.
-            open.cluster.run_for(open.ttl * round / 45).unwrap();
+            open.cluster.run_for(open.ttl * round / 54).unwrap();
             open.replace_leader(LEADER_LOSSES[round as usize % LEADER_LOSSES.len()]);
         }
     }

@@ -139,6 +139,18 @@ impl HolderChecks {
         leases.claim(process.node, lease, until);
     }
 
+    /// Records that a lease ends on a crash. Late evidence must not end it, but false evidence may.
+    pub(crate) fn record_tied(&self, process: ProcessId, lease: LeaseId) {
+        let world = self.cluster.shared.world.lock();
+        let is_member = world.nodes.iter().any(|node| node.id == process.node);
+        let is_exact = is_member && !world.had_false_crashes;
+        drop(world);
+        self.leases.lock().tie(lease, process.node);
+        if !is_exact || !self.cluster.is_running(process) {
+            self.leases.lock().record_revoke(lease);
+        }
+    }
+
     // ---- guards
 
     /// Checks and records that a client acquired a lock, a permit or a leadership.
@@ -262,7 +274,7 @@ impl HolderChecks {
         {
             let Some(guard) = guard.upgrade() else { continue };
             let is_valid = guard.valid_until() > system_time(self.cluster.local_time(*process));
-            if is_valid == guard.is_lost() {
+            if is_valid == (guard.is_lost() || self.leases.lock().is_tied(*lease)) {
                 self.cluster.fail(format!("REC-14: {guard:?} must be either valid or lost"));
             }
             if is_valid && !self.leases.lock().may_end_early(*lease) {

@@ -31,6 +31,9 @@ const MAX_OPS_BEFORE_FAILURE: u64 = 40;
 /// The maximum free space of a disk that becomes full, in bytes.
 const MAX_FREE_BYTES: u64 = 64 << 10;
 
+/// The maximum delay of a late report that a member is gone.
+const MAX_REPORT_DELAY: Duration = Duration::from_secs(3);
+
 impl World {
     /// Injects these faults from now on. Each fault schedules its next occurrence.
     pub(crate) fn inject_faults(&mut self, faults: Faults) {
@@ -38,6 +41,7 @@ impl World {
         self.faults_enabled = true;
         self.fault_generation += 1;
         let kinds: Vec<Fault> = faults.kinds().collect();
+        self.had_false_crashes |= faults.has(Fault::FalseCrash);
         self.faults = faults;
         for fault in kinds {
             self.schedule_next_fault(fault);
@@ -107,7 +111,14 @@ impl World {
             Fault::Partition => self.partition(duration),
             Fault::OneWay => self.cut_one_way(position, duration),
             Fault::SlowLink => self.slow_link(position, duration),
+            Fault::FalseCrash => {
+                self.report_gone_at_random(position, 600_000);
+                Some(self.name(position))
+            }
             Fault::Crash | Fault::PowerLoss => {
+                if fault == Fault::Crash && self.nodes[position].running().is_some() {
+                    self.report_gone_at_random(position, 900_000);
+                }
                 self.crash(position, fault == Fault::PowerLoss);
                 self.open_after(position, duration);
                 Some(self.name(position))
@@ -223,6 +234,17 @@ impl World {
         self.network.slow(from, to, by);
         self.schedule(duration, SimEvent::EndFault(ActiveFault::SlowLink(from, to)));
         Some(format!("{} → {} delayed by {by:?}", self.name(from), self.name(to)))
+    }
+
+    /// Lets each member report that a process is gone, with this chance in a million.
+    fn report_gone_at_random(&mut self, position: usize, rate: u32) {
+        let max_delay = if self.rng.chance(300_000) { MAX_REPORT_DELAY } else { Duration::ZERO };
+        for witness in 0..self.nodes.len() {
+            let delay = self.rng.duration(Duration::ZERO, max_delay + Duration::from_millis(1));
+            if self.rng.chance(rate) {
+                self.report_gone(position, witness, delay);
+            }
+        }
     }
 
     fn draw_other_position(&mut self, excluded: usize) -> Option<usize> {

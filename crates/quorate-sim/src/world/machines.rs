@@ -4,7 +4,7 @@
 
 use super::World;
 use super::process::{InterruptedIo, PowerFailure};
-use crate::checker::{has_final_role, is_open, is_quorum};
+use crate::checker::{has_final_role, is_open};
 use crate::disk::MemoryDisk;
 use crate::node::{ProcessState, SEED_NAME, SimNode};
 use quorate::internals::{EnvelopeAddress, ErrorInternals, NodeCore, RaftRole};
@@ -129,7 +129,7 @@ impl World {
         let Some(conf) = self.newest().map(|core| core.machine().conf()) else {
             return false;
         };
-        is_quorum(conf, |id| self.machine_of(id).is_some_and(&filter))
+        conf.is_quorum(|id| self.machine_of(id).is_some_and(&filter))
     }
 
     /// Returns whether any process is down and can be restarted.

@@ -14,10 +14,13 @@ use crate::network::{Delivery, HeldEnvelope, named_cluster, named_ends};
 use crate::node::{SEED_NAME, SimNode};
 use crate::trace::TraceEvent;
 use quorate::internals::{
-    Contact, Envelope, MemberInput, SearchInput, SearchMessage, decode_if_rare, is_about_members,
-    nanos,
+    Contact, Envelope, Input, MemberInput, SearchInput, SearchMessage, decode_if_rare,
+    is_about_members, nanos,
 };
 use quorate::{Lane, NodeId};
+
+/// When a transport tries to connect again, in milliseconds after the end of a connection.
+const CONNECTION_ATTEMPTS: [u64; 3] = [10, 30, 70];
 
 impl World {
     pub(crate) fn send(&mut self, from: usize, address: &str, lane: Lane, envelope: Bytes) {
@@ -102,7 +105,10 @@ impl World {
         let is_listed = |position: &usize| self.nodes[*position].is_behind_seed(address);
         let machines: Vec<_> = (0..self.nodes.len()).filter(is_listed).collect();
         let (address, nodes) = (address.to_owned(), machines.len());
-        self.report_search(from, SearchInput::Resolved { address, nodes });
+        if let Some(running) = self.nodes[from].running() {
+            let resolved = MemberInput::Search(SearchInput::Resolved { address, nodes });
+            running.api.mailbox.push_hint(resolved.into());
+        }
         machines
     }
 
@@ -125,15 +131,32 @@ impl World {
 
     /// Delivers a probe or an answer from a sender that the transport has authenticated.
     pub(crate) fn deliver_search(&mut self, from: Contact, to: usize, message: Box<SearchMessage>) {
-        if self.report_search(to, SearchInput::Message(from, message)) {
+        self.deliver_hint(to, MemberInput::Search(SearchInput::Message(from, message)).into());
+    }
+
+    /// Passes a report of the transport to a member, if it is running.
+    pub(super) fn deliver_hint(&mut self, to: usize, input: Input) {
+        if let Some(running) = self.nodes.get(to).and_then(SimNode::running) {
+            running.api.mailbox.push_hint(input);
             self.schedule_iteration(to);
         }
     }
 
-    /// Queues an input for a node's cluster search. Returns whether the receiver is running.
-    fn report_search(&self, to: usize, input: SearchInput) -> bool {
-        let running = self.nodes.get(to).and_then(SimNode::running);
-        running.map(|it| it.api.mailbox.push_hint(MemberInput::Search(input).into())).is_some()
+    /// Ends the connection of `witness` to a member now, and refuses its next attempts.
+    ///
+    /// The reports of the transport arrive after the additional `delay`.
+    pub(crate) fn report_gone(&mut self, position: usize, witness: usize, delay: Duration) {
+        let (member, node) = (self.nodes[position].member, &self.nodes[witness]);
+        let is_cut =
+            self.network.is_cut(position, witness) || self.network.is_cut(witness, position);
+        if position == witness || is_cut || node.running().is_none() {
+            return;
+        }
+        let (generation, ended_at) = (node.generation, node.clock.at(self.now));
+        for attempt in CONNECTION_ATTEMPTS {
+            let event = SimEvent::Gone { witness, generation, member, ended_at };
+            self.schedule(delay + Duration::from_millis(attempt), event);
+        }
     }
 
     /// Returns the machine with this address. If several machines have the address, prefers a

@@ -19,6 +19,10 @@ const READ_BYTES: usize = 16 << 10;
 /// How long a side that closes a connection waits for the other side to close it too.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The errors of a connection that the other side has closed or reset.
+const CLOSED_BY_PEER: [io::ErrorKind; 3] =
+    [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset, io::ErrorKind::BrokenPipe];
+
 /// Why [`pump`] has ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PumpEnd {
@@ -47,7 +51,12 @@ pub(super) async fn run_link(
             close(connection).await;
         }
         Ok(PumpEnd::Abandoned) => {}
-        Err(error) => fail_link(link, error, describe),
+        Err(error) => {
+            if CLOSED_BY_PEER.contains(&error.kind()) {
+                link.report_closed();
+            }
+            fail_link(link, error, describe);
+        }
     }
 }
 

@@ -108,6 +108,23 @@ pub(super) fn wait_until(mut is_reached: impl FnMut() -> bool) {
     }
 }
 
+/// LSE-31. The end of the runtime closes the sockets of the client, as the end of its process does.
+#[test]
+fn a_closed_connection_ends_the_sessions_that_end_on_a_crash() {
+    let member = ServingMember::start();
+    let (listener, runtime) = (member.serve_all(), runtime_with_log(channel().0));
+    let connect = || connect(seed(&listener), member.client_tls("worker")).timeout(TIMEOUT).wait();
+    let store = with_runtime(runtime.handle(), connect).unwrap();
+    let open = || store.session(Duration::from_secs(3_600));
+    let sessions = [open().end_on_crash(), open()].map(|open| open.wait().unwrap());
+    drop(runtime);
+    let exists = |at: usize| {
+        member.node.store().time_to_live(sessions[at].lease()).wait().unwrap().remaining.is_some()
+    };
+    wait_until(|| !exists(0));
+    assert!(exists(1));
+}
+
 #[test]
 fn a_client_has_the_access_of_its_name_and_another_name_is_refused() {
     let member = ServingMember::start();

@@ -50,6 +50,22 @@ fn an_urgent_envelope_does_not_wait_for_large_ones() {
     }
 }
 
+/// LIN-16
+#[test]
+fn only_a_refusal_after_a_connection_shows_that_a_member_is_gone() {
+    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    member.set_peers(&[(2, address.to_string()), (3, super::CLOSED_PORT.to_owned())]);
+    drop(accept_both(&listener));
+    let [mut urgent, bulk] = accept_both(&listener);
+    // The transport responds to a ping only after the handshake.
+    assert!(urgent.read_frame().is_empty());
+    assert!(member.gone.try_recv().is_err());
+
+    drop((listener, urgent, bulk));
+    let [first, second] = [(); 2].map(|()| member.gone.recv_timeout(TIMEOUT).unwrap());
+    assert_eq!((first.0, first), (NodeId::new(2), second));
+}
+
 #[test]
 fn a_member_responds_to_each_ping_once() {
     let (member, (listener, address)) = (TestMember::start(1, None), listen());

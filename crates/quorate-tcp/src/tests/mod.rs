@@ -50,6 +50,7 @@ struct TestMember {
     node: Arc<TestNode>,
     received: Receiver<(NodeId, Bytes)>,
     unreachable: Receiver<NodeId>,
+    gone: Receiver<(NodeId, std::time::Instant)>,
     /// The messages of the search with their senders, and what the transport reports about it.
     messages: Receiver<(SearchHello, Bytes)>,
     node_counts: Receiver<(String, usize)>,
@@ -88,6 +89,7 @@ impl TestNode {
             node: Arc::clone(self),
             deliver: channel().0,
             report: channel().0,
+            report_gone: channel().0,
             deliver_from: channel().0,
             report_nodes: channel().0,
             report_rejection: channel().0,
@@ -109,6 +111,7 @@ struct TestInbox {
     node: Arc<TestNode>,
     deliver: Sender<(NodeId, Bytes)>,
     report: Sender<NodeId>,
+    report_gone: Sender<(NodeId, std::time::Instant)>,
     deliver_from: Sender<(SearchHello, Bytes)>,
     report_nodes: Sender<(String, usize)>,
     report_rejection: Sender<(String, String)>,
@@ -138,6 +141,10 @@ impl NodeInbox for TestInbox {
         let reaction = self.node.on_unreachable.lock().take();
         reaction.into_iter().for_each(|react| react());
         let _ = self.report.send(peer);
+    }
+
+    fn report_gone(&self, peer: NodeId, ended_at: std::time::Instant) {
+        let _ = self.report_gone.send((peer, ended_at));
     }
 
     fn deliver_from(&self, sender: &SearchHello, message: Bytes) -> quorate::Result<()> {
@@ -174,6 +181,7 @@ impl TestMember {
         *node.address.lock() = transport.local_addr().to_string();
         let (deliver, received) = channel();
         let (report, unreachable) = channel();
+        let (report_gone, gone) = channel();
         let (deliver_from, messages) = channel();
         let (report_nodes, node_counts) = channel();
         let (report_rejection, rejections) = channel();
@@ -181,6 +189,7 @@ impl TestMember {
             node: Arc::clone(&node),
             deliver,
             report,
+            report_gone,
             deliver_from,
             report_nodes,
             report_rejection,
@@ -192,6 +201,7 @@ impl TestMember {
             node,
             received,
             unreachable,
+            gone,
             messages,
             node_counts,
             rejections,

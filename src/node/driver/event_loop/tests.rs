@@ -178,7 +178,8 @@ fn ms(ms: u64) -> Duration {
 #[test]
 fn an_iteration_is_not_earlier_than_its_input() {
     let mut member = SingleMember::new();
-    let payload = Command::Grant { lease: LEASE, ttl: 2000, scope: Bytes::new() }.encode();
+    let payload =
+        Command::Grant { lease: LEASE, ttl: 2000, scope: Bytes::new(), process: None }.encode();
     let granted = member.submit(Request::Write(payload));
     member.run_until_idle();
     assert!(member.has_lease());

@@ -21,8 +21,8 @@ use crate::store::{RevisionWindow, StepDecoder};
 use quorate::client::Link;
 use quorate::internals::{
     ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChunkQuery, ClientFrame, CommandResponse, EventFilter,
-    Freshness, KeyIdentity, LeaseFilter, LinkStream, Lookup, MAX_WINDOW_BYTES, MemberFrame,
-    MemberMessage, OpCommand, RelayedWrite, Response, TxnCommand,
+    Freshness, KeyIdentity, LeaseFilter, LinkIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES,
+    MemberFrame, MemberMessage, OpCommand, RelayedWrite, Response, TxnCommand,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
 
@@ -207,7 +207,12 @@ impl ForgedClient {
                     quorate::internals::RELEASE_AFTER_NEXT
                 };
                 let cluster = ClusterId::new(input.number());
-                ClientFrame::Hello { formats, cluster, seen: Revision::new(input.number()) }
+                ClientFrame::Hello {
+                    formats,
+                    cluster,
+                    seen: Revision::new(input.number()),
+                    link: LinkIdentity::default(),
+                }
             }
             6 => ClientFrame::Ping { number: input.number() },
             7 => ClientFrame::OpenOrigin,

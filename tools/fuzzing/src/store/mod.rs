@@ -160,7 +160,7 @@ impl ModelledStores {
             // needed.
             ModelStep::Grant(lease, scope) => {
                 let (lease, scope) = (*lease, scope.clone());
-                self.propose(&Command::Grant { lease, ttl: 1, scope });
+                self.propose(&Command::Grant { lease, ttl: 1, scope, process: None });
             }
             ModelStep::Revoke(lease, scope) => {
                 let (lease, scope, granted_at) = (*lease, scope.clone(), Index::default());

@@ -6,7 +6,7 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -19,6 +19,10 @@ const FILLERS: u64 = 256;
 /// The TTL of the sessions of the idle clients, and of the clients that use the lock.
 const IDLE_TTL: Duration = Duration::from_secs(10);
 const LOCK_TTL: Duration = Duration::from_secs(60);
+/// With an election timeout of a second.
+const SHORTEST_ETCD_TTL: Duration = Duration::from_secs(2);
+/// The pause between two puts after a failure.
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of idle clients that connect concurrently at the start.
 const CONNECTING_CLIENTS: usize = 50;
 /// How long the idle clients are idle before the memory is measured.
@@ -88,6 +92,8 @@ pub(crate) fn run<C: LoadClient>() -> ClientResult<()> {
             "get-lin" => task.gets().await,
             "mutex" => task.hand_overs().await,
             "idle-clients" => task.idle_clients().await,
+            "failover-put" => task.put_after_failure().await,
+            "failover-lock" => task.hold_lock().await,
             other => Err(format!("unknown workload {other}").into()),
         }
     })
@@ -156,6 +162,46 @@ impl<C: LoadClient> ClientTask<C> {
             }
         })
         .await
+    }
+
+    /// Connects, and prints an empty result. The next line says that the member has failed. A new
+    /// put then starts every few milliseconds, because an earlier one may wait for its timeout.
+    async fn put_after_failure(&self) -> ClientResult<Value> {
+        let (client, mut puts) = (connect_to_all::<C>(&self.input).await?, JoinSet::new());
+        client.put(key(0), Vec::new()).await?;
+        println!("{}", json!({}));
+        read_line()?;
+        loop {
+            let client = client.clone();
+            puts.spawn(
+                async move { client.put(key(0), Vec::new()).await.map(|()| wall_clock_ms()) },
+            );
+            sleep(PROBE_INTERVAL).await;
+            while let Some(put) = puts.try_join_next() {
+                if let Ok(at) = put? {
+                    return Ok(json!({ "at_ms": at }));
+                }
+            }
+        }
+    }
+
+    /// Acquires the lock with the shortest TTL, prints the time, and keeps the lock.
+    async fn hold_lock(&self) -> ClientResult<Value> {
+        let client = connect_to_all::<C>(&self.input).await?;
+        let hold = |_| {
+            print_time();
+            drop(read_line());
+        };
+        loop {
+            let result = match client.session(SHORTEST_ETCD_TTL).await {
+                Ok(session) => client.with_lock(&session, hold).await,
+                Err(error) => Err(error),
+            };
+            if result.is_ok() {
+                return Ok(json!({}));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
     }
 
     /// Connects idle clients, and prints an empty result. The next line says that the member is
@@ -230,6 +276,21 @@ fn read_members<C: LoadClient>(task: &Value) -> ClientResult<(Vec<String>, C::Tl
     let files: [String; 3] = serde_json::from_value(task["tls"].clone())?;
     let tls = C::read_tls(files.each_ref().map(String::as_str))?;
     Ok((serde_json::from_value(task["addresses"].clone())?, tls))
+}
+
+/// Returns a client that can use all members.
+pub(crate) async fn connect_to_all<C: LoadClient>(task: &Value) -> ClientResult<C> {
+    let (addresses, tls) = read_members::<C>(task)?;
+    C::connect(&addresses, tls).await
+}
+
+/// Returns a time that other processes can compare with theirs.
+pub(crate) fn wall_clock_ms() -> f64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64() * 1e3
+}
+
+pub(crate) fn print_time() {
+    println!("{}", json!({ "at_ms": wall_clock_ms() }));
 }
 
 /// Returns a client for each caller. The connections go to the members in turn.

@@ -6,9 +6,11 @@
 //! - `put` and `get-lin`: the callers share `--connections` connections, to all members.
 //! - `mutex`: 16 callers hand one lock over. Each has its own connection.
 //! - `jobs`: the workers share the connections in the same way. `jobs.rs` describes it.
+//! - `failover`: a member or a client fails. `failover.rs` describes it.
 //! - `idle-clients`: one member has all clients, each with a session and a watcher. This measures
 //!   the memory of that member, and the time until all clients work again after it is killed.
 
+mod failover;
 pub(crate) mod generator;
 mod jobs;
 mod noisy;
@@ -22,6 +24,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
+pub(crate) use self::failover::{HOLDER_WORKLOAD, run_holder};
 pub(crate) use self::jobs::{WORKER_WORKLOAD, run_workers};
 pub(crate) use self::noisy::{OFFENDER_WORKLOAD, run_offenders};
 use self::servers::ServerCluster;
@@ -62,9 +65,10 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
                 bench.throughput(workload, loads.collect())?;
             }
             "mutex" => bench.throughput(workload, vec![(16, 16)])?,
-            "idle-clients" if options.members < 3 => {
-                return Err("idle-clients requires --members 3 or more".into());
+            "idle-clients" | "failover" if options.members < 3 => {
+                return Err(format!("{workload} requires --members 3 or more").into());
             }
+            "failover" => bench.failovers()?,
             "idle-clients" => (0..options.repeat).try_for_each(|_| {
                 bench.idle_clients("follower").and_then(|()| bench.idle_clients("leader"))
             })?,
@@ -130,6 +134,7 @@ impl ClientBench<'_> {
         let mut command = match self.etcd {
             Some((_, program)) => Command::new(program),
             None if workload == "jobs" => own_command(self.options, WORKER_WORKLOAD)?,
+            None if workload == HOLDER_WORKLOAD => own_command(self.options, workload)?,
             None => own_command(self.options, CLIENT_WORKLOAD)?,
         };
         let mut task = self.task(workload, load)?;

@@ -14,6 +14,8 @@ use quorate_tcp::{TcpTransport, Tls};
 use serde_json::{Value, json};
 
 use super::ChildProcess;
+use super::failover::lead;
+use super::generator::print_time;
 use super::noisy::{OFFENDER_NAMES, run_bystander};
 use crate::BoxResult;
 use crate::args::LoadOptions;
@@ -186,6 +188,15 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
         let line: Value = serde_json::from_str(&line?)?;
         if let Some(seconds) = line["bystander_seconds"].as_f64() {
             println!("{}", run_bystander(&node.store(), &name, Duration::from_secs_f64(seconds)));
+            continue;
+        }
+        if line == "put" {
+            node.store().put("probe", "x").wait()?;
+            print_time();
+            continue;
+        }
+        if line == "lead" {
+            lead(node.store());
             continue;
         }
         if let Some(limit) = line["open_files"].as_u64() {

@@ -32,6 +32,8 @@ pub struct Leases {
     unreliable_clocks: bool,
     leases: BTreeMap<LeaseId, LeaseRecord>,
     claims: Vec<LeaseClaim>,
+    /// The leases that may end as soon as their process stops.
+    tied: BTreeMap<LeaseId, NodeId>,
     /// See [`expired_in_later_term`](Self::expired_in_later_term).
     expired_in_later_term: usize,
     /// The applied index of each member at its last check.
@@ -143,6 +145,22 @@ impl Leases {
         }
     }
 
+    /// Records that the lease may end early after this process has stopped.
+    pub fn tie(&mut self, lease: LeaseId, process: NodeId) {
+        self.tied.insert(lease, process);
+    }
+
+    pub fn is_tied(&self, lease: LeaseId) -> bool {
+        self.tied.contains_key(&lease)
+    }
+
+    fn on_member_ended(&mut self, node: NodeId) {
+        let ended = self.tied.iter().filter(|(_, process)| **process == node);
+        for lease in ended.map(|(lease, _)| *lease).collect::<Vec<_>>() {
+            self.record_revoke(lease);
+        }
+    }
+
     /// Returns whether the lease may end before the deadline of its holder.
     pub fn may_end_early(&self, lease: LeaseId) -> bool {
         self.unreliable_clocks || self.leases.get(&lease).is_none_or(|record| record.revoked)
@@ -247,6 +265,9 @@ impl Checker for LeaseChecker {
     }
 
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
+        if let MemberEvent::Ended { node } = event {
+            self.0.lock().on_member_ended(*node);
+        }
         // Skip clusters that are not open: their log indexes are unrelated to the recorded leases.
         let shown = event.core().filter(|(_, core)| is_open(core));
         shown.map_or(Ok(()), |(node, core)| self.on_iteration(node, core, clocks))

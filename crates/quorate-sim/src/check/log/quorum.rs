@@ -2,7 +2,6 @@
 
 use super::{CheckOutcome, LogChecker, SyncedDisk};
 use crate::check::vote::TermAndVote;
-use crate::checker::is_quorum;
 use quorate::NodeId;
 use quorate::internals::{ConfState, LogPosition, ReplicaView};
 
@@ -56,7 +55,7 @@ impl LogChecker {
     ) -> bool {
         let counts = |id| self.disks_of(id).any(|disk| predicate(id, disk));
         let before = self.members.get(&node).map(|member| &member.conf);
-        std::iter::once(view.conf).chain(before).any(|conf| is_quorum(conf, counts))
+        std::iter::once(view.conf).chain(before).any(|conf| conf.is_quorum(counts))
     }
 
     fn describe_disks(

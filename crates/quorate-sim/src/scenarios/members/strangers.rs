@@ -37,7 +37,7 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
     let (store, large) = (it.store("a").unwrap(), vec![0; 200 << 10]);
     (0..20).for_each(|_| drop(it.block_on(store.put("large", large.clone())).unwrap().unwrap()));
     it.advance(ELECTION);
-    assert_eq!(end_attack(&it), Vec::from_iter(1..=14));
+    assert_eq!(end_attack(&it), Vec::from_iter(1..=15));
     it.with_machine("c", |node| node.disk.set_capacity(None)).unwrap();
     it.settle_with_voters("a b c");
 }

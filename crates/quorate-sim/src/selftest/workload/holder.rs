@@ -224,8 +224,9 @@ impl Holder {
                     let session = member.store.session(Duration::ZERO).lease(lease);
                     self.run_session(member, session, None).await;
                 }
-                _ => {
+                kind => {
                     let session = member.store.session(self.ttl());
+                    let session = if kind < 6 { session.end_on_crash() } else { session };
                     self.run_session(member, session, None).await;
                 }
             }
@@ -353,6 +354,9 @@ impl Holder {
         let (lease, ttl) = (session.lease(), session.ttl());
         let until = Reliance::Renewed(Arc::downgrade(session.managed_lease()));
         self.checks.record_grant(member.process, lease, ttl, until);
+        if session.managed_lease().is_tied {
+            self.checks.record_tied(member.process, lease);
+        }
         self.note(|| format!("holds {lease} for {ttl:?} at {}", member.name));
         let mut held = HeldSession::new(session, member);
         if let Some(abandoned) = abandoned {
@@ -530,7 +534,8 @@ impl SessionView {
     fn check(&mut self, session: &Session, now: Instant, is_alive: bool) -> Result<bool, String> {
         let deadline = session.managed_lease().deadline();
         let (lost, remaining) = (session.is_lost(), session.remaining());
-        let left = if lost { Duration::ZERO } else { deadline.since(now) };
+        let has_no_time = lost || session.managed_lease().is_tied;
+        let left = if has_no_time { Duration::ZERO } else { deadline.since(now) };
         let wrong = if self.was_lost && !lost {
             Some("REC-2: a lost session became valid again")
         } else if deadline < self.deadline && !lost {

@@ -17,8 +17,8 @@ use crate::rng::SimRng;
 use quorate::client::Link;
 use quorate::internals::{
     COMMAND_HEADER_BYTES, ClaimCommand, ClientFrame, Command, CommandResponse, EventFilter,
-    JobChange, JobCommand, LeaseFilter, LinkStream, Lookup, MAX_WINDOW_BYTES, MemberFrame,
-    MemberMessage, PutCommand, RelayedWrite, Response, RetryPolicy, whole_frame,
+    JobChange, JobCommand, LeaseFilter, LinkIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES,
+    MemberFrame, MemberMessage, PutCommand, RelayedWrite, Response, RetryPolicy, whole_frame,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
@@ -163,7 +163,12 @@ impl RawLink {
         let (stream, received) = Default::default();
         let mut raw = Self { link: server.accept(name, access), stream, received };
         let (cluster, seen) = (ClusterId::default(), Revision::default());
-        raw.send(&ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen });
+        raw.send(&ClientFrame::Hello {
+            formats: FormatRange::SUPPORTED,
+            cluster,
+            seen,
+            link: LinkIdentity::default(),
+        });
         matches!(raw.receive().await?, MemberMessage::Welcome { .. }).then_some(raw)
     }
 

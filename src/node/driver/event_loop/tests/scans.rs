@@ -14,7 +14,12 @@ impl SingleMember {
     /// Opens a member with `keys` keys, which have `value` and are attached to [`LEASE`].
     pub(super) fn filled(keys: usize, value: &[u8]) -> Self {
         let mut member = Self::new();
-        member.write(&Command::Grant { lease: LEASE, ttl: 60_000, scope: Bytes::new() });
+        member.write(&Command::Grant {
+            lease: LEASE,
+            ttl: 60_000,
+            scope: Bytes::new(),
+            process: None,
+        });
         let put = |key: usize| {
             let put = PutCommand::new(format!("{key:06}").into(), value.to_vec().into());
             OpCommand::Put(PutCommand { lease: LEASE, ..put })

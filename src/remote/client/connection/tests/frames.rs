@@ -11,7 +11,9 @@ use crate::mvcc::tests::fixtures::{assert_fixture, decoded, encoded};
 use crate::mvcc::{
     EventFilter, KeyRange, KeyValue, RangePage, RangeSet, Record, RecordFields, RecordPages,
 };
-use crate::remote::{ClientFrame, MemberFrame, MemberMessage, RelayedWrite, whole_frame};
+use crate::remote::{
+    ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite, whole_frame,
+};
 use crate::state_machine::lease::{LeaseFilter, LeasePage, LeaseTerms};
 use crate::state_machine::queue::{ClaimedJob, JobOutcome};
 use crate::state_machine::txn::{OpCommandResponse, TxnCommand, TxnCommandResponse};
@@ -89,7 +91,12 @@ fn the_frames_of_a_client_match_their_fixture() {
     };
     let lookup = |lookup| ClientFrame::Lookup { id: 1, timeout: TIMEOUT, lookup };
     let mut frames = vec![
-        ClientFrame::Hello { formats, cluster: CLUSTER, seen: REVISION },
+        ClientFrame::Hello {
+            formats,
+            cluster: CLUSTER,
+            seen: REVISION,
+            link: LinkIdentity::default(),
+        },
         ClientFrame::Ping { number: 1 },
         ClientFrame::OpenOrigin,
         ClientFrame::Write(write),
@@ -198,7 +205,7 @@ fn txn_response() -> TxnCommandResponse {
 
 fn command_responses() -> Vec<CommandResponse> {
     let revision = REVISION;
-    let terms = LeaseTerms { ttl: 1, granted_at: INDEX, scope: "a/".into() };
+    let terms = LeaseTerms { ttl: 1, granted_at: INDEX, scope: "a/".into(), is_tied: false };
     let mut responses = vec![
         CommandResponse::Empty,
         CommandResponse::Put { revision, prev: Some(kv()) },

@@ -1,0 +1,213 @@
+//! Tied leases: leases that end with the process of their holder, and not only by their TTL.
+//!
+//! The members report what they observe of a process, and ticks delete its leases:
+//!
+//! ```text
+//!   entry                               clock   process
+//!   grant 7, tied to client 5            1000   link 0
+//!   client 5 is on link 1                1000   link 1
+//!   client 5 is gone from link 1, 300    1200   link 1, ends after 1500
+//!   client 5 is on link 2                1250   link 2
+//!   client 5 is gone from link 1, 300    1260   link 2: the report is late, and changes nothing
+//! ```
+//!
+//! A client numbers its links. A member has no links and no grace: its boot never returns.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::ids::{BootId, LeaseId, NodeId};
+
+/// The process to which a lease is tied.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LeaseProcess {
+    /// `boot` is a packed [`BootId`].
+    Member { node: NodeId, boot: u64 },
+    /// A client chooses its id. The name keeps other clients from using it.
+    Client { name: Bytes, id: u64 },
+}
+
+impl_encode!(enum LeaseProcess { 1: Member { node, boot }, 2: Client { name, id } });
+
+impl LeaseProcess {
+    pub fn of_member(node: NodeId, boot: BootId) -> Self {
+        Self::Member { node, boot: boot.get() }
+    }
+
+    /// Returns a copy that keeps no log entry or snapshot in memory.
+    fn detached(&self) -> Self {
+        match self {
+            Self::Client { name, id } => Self::Client { name: name.to_vec().into(), id: *id },
+            member => member.clone(),
+        }
+    }
+}
+
+/// The processes that have tied leases.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProcessTable {
+    by_id: BTreeMap<LeaseProcess, ProcessRecord>,
+    by_lease: BTreeMap<LeaseId, LeaseProcess>,
+    /// The processes that are reported as gone, in order of `ends_at`.
+    gone: BTreeSet<(u64, LeaseProcess)>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct ProcessRecord {
+    /// The newest link that a report has named.
+    link: u64,
+    /// The time of the lease clock from which ticks delete the leases.
+    ends_at: Option<u64>,
+    /// Never empty.
+    leases: BTreeSet<LeaseId>,
+}
+
+impl_encode!(struct ProcessRecord { link, ends_at; skip leases });
+
+impl ProcessTable {
+    pub(super) fn tie(&mut self, lease: LeaseId, process: &LeaseProcess) {
+        let process = process.detached();
+        self.by_id.entry(process.clone()).or_default().leases.insert(lease);
+        self.by_lease.insert(lease, process);
+    }
+
+    /// Forgets a lease that has ended, and its process if that has no other one.
+    pub(super) fn untie(&mut self, lease: LeaseId) {
+        let Some(process) = self.by_lease.remove(&lease) else { return };
+        let record = self.by_id.get_mut(&process).expect("a tied lease has a process");
+        record.leases.remove(&lease);
+        if record.leases.is_empty() {
+            self.set_end(&process, None);
+            self.by_id.remove(&process);
+        }
+    }
+
+    pub fn is_tied(&self, lease: LeaseId) -> bool {
+        self.by_lease.contains_key(&lease)
+    }
+
+    /// Returns whether a process has leases, and is not reported as gone.
+    pub fn is_running(&self, process: &LeaseProcess) -> bool {
+        self.by_id.get(process).is_some_and(|record| record.ends_at.is_none())
+    }
+
+    /// Ends the leases of a process at `ends_at`, unless it has been on a newer link.
+    pub(super) fn on_gone(&mut self, process: &LeaseProcess, link: u64, ends_at: u64) {
+        if let Some(record) = self.by_id.get_mut(process).filter(|it| it.link <= link) {
+            record.link = link;
+            let ends_at = record.ends_at.map_or(ends_at, |earlier| earlier.min(ends_at));
+            self.set_end(process, Some(ends_at));
+        }
+    }
+
+    /// Voids the reports about older links.
+    pub(super) fn on_connected(&mut self, process: &LeaseProcess, link: u64) {
+        if let Some(record) = self.by_id.get_mut(process).filter(|it| it.link < link) {
+            record.link = link;
+            self.set_end(process, None);
+        }
+    }
+
+    /// Ends the leases of the other boots of a member. They can no longer write.
+    pub(super) fn on_boot(&mut self, node: NodeId, boot: BootId) {
+        let [first, last] = [0, u64::MAX].map(|boot| LeaseProcess::Member { node, boot });
+        let boots: Vec<_> = self.by_id.range(first..=last).map(|(it, _)| it.clone()).collect();
+        for process in boots.iter().filter(|it| **it != LeaseProcess::of_member(node, boot)) {
+            self.set_end(process, Some(0));
+        }
+    }
+
+    fn set_end(&mut self, process: &LeaseProcess, ends_at: Option<u64>) {
+        let record = self.by_id.get_mut(process).expect("the caller has found the process");
+        if let Some(old) = std::mem::replace(&mut record.ends_at, ends_at) {
+            self.gone.remove(&(old, process.clone()));
+        }
+        self.gone.extend(ends_at.map(|at| (at, process.detached())));
+    }
+
+    /// Returns the time of the lease clock at which the next process ends.
+    pub(super) fn next_end(&self) -> Option<u64> {
+        self.gone.first().map(|(at, _)| *at)
+    }
+
+    /// Returns the leases of the processes that have ended by `now`.
+    pub(super) fn ended_leases(&self, now: u64) -> impl Iterator<Item = LeaseId> {
+        let ended = self.gone.iter().take_while(move |(at, _)| *at <= now);
+        ended.flat_map(|(_, process)| self.by_id[process].leases.iter().copied())
+    }
+
+    pub(super) fn leases(&self) -> impl Iterator<Item = LeaseId> {
+        self.by_lease.keys().copied()
+    }
+}
+
+impl Encode for ProcessTable {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.by_lease.encode_to(out);
+        self.by_id.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let mut table = Self::default();
+        for (lease, process) in BTreeMap::<LeaseId, LeaseProcess>::decode_from(reader, what)? {
+            table.tie(lease, &process);
+        }
+        let records = BTreeMap::<LeaseProcess, ProcessRecord>::decode_from(reader, what)?;
+        if !records.keys().eq(table.by_id.keys()) {
+            return Err(Malformed { what });
+        }
+        for (process, ProcessRecord { link, ends_at, .. }) in records {
+            table.on_connected(&process, link);
+            table.set_end(&process, ends_at);
+        }
+        Ok(table)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::decode_all;
+
+    const LEASE: LeaseId = LeaseId::new(7);
+
+    fn client(name: &'static str) -> LeaseProcess {
+        LeaseProcess::Client { name: name.into(), id: 5 }
+    }
+
+    /// LSE-30. A positive number reports a connection, and a negative one the end of that link.
+    #[test]
+    fn a_client_ends_only_if_its_newest_link_has_ended_in_any_order_of_the_reports() {
+        let cases: [(&[i64], bool); 8] = [
+            (&[-1], true),
+            (&[1, -1], true),
+            (&[-1, 1], true),
+            (&[1, -1, 2], false),
+            (&[1, 2, -1], false),
+            (&[2, -1, 1], false),
+            (&[1, -2, 2], true),
+            (&[-2, 1, -1], true),
+        ];
+        for (reports, ends) in cases {
+            let mut table = ProcessTable::default();
+            table.tie(LEASE, &client("a"));
+            table.on_gone(&client("b"), 9, 0);
+            for &link in reports {
+                if link > 0 {
+                    table.on_connected(&client("a"), link.unsigned_abs());
+                } else {
+                    table.on_gone(&client("a"), link.unsigned_abs(), 100);
+                }
+            }
+            let mut encoded = bytes::BytesMut::new();
+            table.encode_to(&mut encoded);
+            assert_eq!(decode_all(ByteReader::new(encoded.freeze()), "table"), Ok(table.clone()));
+            assert_eq!(table.ended_leases(99).count(), 0, "{reports:?}");
+            assert_eq!(table.ended_leases(100).count(), usize::from(ends), "{reports:?}");
+            table.untie(LEASE);
+            assert_eq!(table, ProcessTable::default());
+        }
+    }
+}

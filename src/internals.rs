@@ -49,7 +49,7 @@ pub use crate::simulated_disk::{disk, rng};
 pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS};
 pub use crate::state_machine::queue::{
     ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobKey, JobOutcome, JobPart,
-    JobRecord, NewJob, RetryPolicy, generated_id,
+    JobRecord, NewJob, RetryPolicy, VALUE_LOST, generated_id,
 };
 pub use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, OpCommand,

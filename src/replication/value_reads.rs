@@ -288,6 +288,21 @@ impl<'a> ValueHandler<'a> {
         }
     }
 
+    /// Fails the job in a response whose value is lost.
+    ///
+    /// The consumer would only release it, so the job would stay first and block its queue.
+    fn fail_claimed_job(&mut self, response: &Response) {
+        if let Response::Applied(CommandResponse::Claimed { revision, job: Some(job) }) = response
+            && let Some(failure) = job.lost_value_failure(*revision, &self.machine.mvcc().view())
+        {
+            self.writes.push_internal(
+                self.cx,
+                WriteOwner::Internal,
+                Command::Job(failure).encode(),
+            );
+        }
+    }
+
     /// Handles a read that has ended. A node that is no member has no `repair`.
     pub fn on_read(
         &mut self,
@@ -316,7 +331,12 @@ impl<'a> ValueHandler<'a> {
             (ValueWaiter::Entry, result, _) => {
                 return Some(ValueOutcome::Lost(result.expect_err("an entry reads only values")));
             }
-            (waiter, Err(error), _) => waiter.fail(self.cx, error),
+            (waiter, Err(error), response) => {
+                if matches!(waiter, ValueWaiter::AppliedWrite(_)) {
+                    self.fail_claimed_job(&response);
+                }
+                waiter.fail(self.cx, error);
+            }
             (
                 ValueWaiter::Read(request_id) | ValueWaiter::AppliedWrite(request_id),
                 _,

@@ -408,3 +408,23 @@ fn a_member_opens_again_after_the_values_of_a_lost_file_are_compacted() {
     cluster.start(0).wait().unwrap();
     assert_eq!(value(&cluster.store_at(0), key(0)), None);
 }
+
+/// JOB-10
+#[test]
+fn a_job_whose_value_is_lost_fails_and_does_not_block_its_queue() {
+    for is_client in [false, true] {
+        let cluster = open_with(1, |_, config| hasty(on_disk(config)));
+        let client = cluster.connect(&[0], "worker", Access::all());
+        let store = if is_client { client } else { cluster.store_at(0) };
+        let (queue, session) = (store.queue("q"), store.session(TIMEOUT).wait().unwrap());
+        for number in 0..2 {
+            // Damage affects a whole block, so each value has a snapshot of its own.
+            queue.enqueue(value_of(number)).wait().unwrap();
+            evict(&cluster, &[0]);
+        }
+        damage_value(&cluster.dir(0), 0);
+        assert!(queue.claim(&session).max_attempts(1).wait().unwrap_err().is_unknown());
+        assert_eq!(block_on(take(&queue)).unwrap(), value_of(1));
+        assert_eq!(queue.counts().wait().unwrap().dead, 1);
+    }
+}

@@ -52,6 +52,9 @@ pub const MAX_ID_BYTES: usize = 256;
 /// The maximum length of the reason for a failure.
 pub const MAX_REASON_BYTES: usize = 1024;
 
+/// The reason with which a member fails a claimed job whose value it cannot read.
+pub const VALUE_LOST: &[u8] = b"the value of the job is damaged, and no member has supplied it";
+
 /// The length of a reason that even a full store accepts.
 pub const SHORT_REASON_BYTES: usize = 128;
 

@@ -8,9 +8,9 @@ use super::index::JobIndex;
 use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
 use super::{
     CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobOutcome, NewJob,
-    generated_id,
+    VALUE_LOST, generated_id,
 };
-use crate::ids::LeaseId;
+use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, MvccView, Query};
 use crate::state_machine::Rejection;
 use crate::state_machine::unfinished::ChangeStep;
@@ -289,6 +289,17 @@ impl NewJob {
     fn is_duplicate(&self, queue: &[u8], view: &MvccView<'_>) -> bool {
         let exists = |part| view.get(&JobKey { queue, id: &self.id }.of(part)).is_some();
         !self.id.is_empty() && (exists(JobPart::Value) || exists(JobPart::State(JobState::Done)))
+    }
+}
+
+impl ClaimedJob {
+    /// Returns the command that fails this job because its value cannot be read.
+    pub fn lost_value_failure(&self, token: Revision, view: &MvccView<'_>) -> Option<JobCommand> {
+        let (job, _) = JobKey::parse(self.value.key())?;
+        let lease = view.get(&job.of(JobPart::State(JobState::Claimed)))?.lease();
+        let claim = ClaimRef { id: Bytes::copy_from_slice(job.id), token, lease };
+        let change = JobChange::Fail { claim, reason: VALUE_LOST.into(), is_permanent: false };
+        Some(JobCommand { queue: Bytes::copy_from_slice(job.queue), change })
     }
 }
 

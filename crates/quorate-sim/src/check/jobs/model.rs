@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::keys::{JobName, StoredJobs};
 use crate::checker::CheckOutcome;
 use quorate::internals::{
-    ClaimCommand, ClaimRef, JobChange, JobCommand, NewJob, Rejection, RetryPolicy,
+    ClaimCommand, ClaimRef, JobChange, JobCommand, NewJob, Rejection, RetryPolicy, VALUE_LOST,
 };
 use quorate::queue::JobState;
 use quorate::{LeaseId, Revision, Term};
@@ -89,6 +89,8 @@ pub struct ClaimHistory {
 pub enum ClaimEnding {
     Acked,
     Failed,
+    /// A member has failed the job, because it could not read the value.
+    ValueLost,
     Released,
     Postponed,
     Cancelled,
@@ -292,7 +294,9 @@ impl ReferenceJobs {
                 }
             }
             JobChange::Fail { reason, is_permanent, .. } => {
-                self.fail(name, ClaimEnding::Failed, reason.clone(), *is_permanent, at);
+                let ending =
+                    if reason == VALUE_LOST { ClaimEnding::ValueLost } else { ClaimEnding::Failed };
+                self.fail(name, ending, reason.clone(), *is_permanent, at);
             }
             JobChange::Extend { time_limit, .. } => {
                 let until = self.now + time_limit;
@@ -354,7 +358,7 @@ impl ReferenceJobs {
             self.wait(name, backoff);
             backoff / 2
         };
-        let is_reason_partial = ending != ClaimEnding::Failed;
+        let is_reason_partial = !matches!(ending, ClaimEnding::Failed | ClaimEnding::ValueLost);
         self.changed.insert(name.clone(), OpenChoices { jitter, is_reason_partial });
     }
 

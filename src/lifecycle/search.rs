@@ -361,7 +361,7 @@ impl<'a> SearchHandler<'a> {
     fn learn_view(&mut self, view: &ClusterView) {
         // With the autopilot, the sender could make itself a member anyway.
         let is_trusted = self.cx.settings.autopilot
-            || (self.cx.peers.view.members.is_empty() && !self.stage.has_state())
+            || self.knows_nothing()
             || self.cx.peers.is_genuine_offer(view);
         if is_trusted && self.stage.is_member() && !self.cx.has_contact() {
             self.cx.peers.adopt(view);
@@ -369,9 +369,18 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
+    /// Returns whether this node has neither a state nor a view, and so no secret to check a claim.
+    fn knows_nothing(&self) -> bool {
+        self.cx.peers.view.members.is_empty() && !self.stage.has_state()
+    }
+
     /// Accepts that this member must end, if a node proves it with the newest known secret.
     fn proved_end(&self, proofs: &[u64]) -> Option<SearchOutcome> {
         let is_in_doubt = self.stage.is_member() && !self.cx.has_contact();
+        // Such a member has nothing to lose. Whether it gets a place again is up to the leader.
+        if is_in_doubt && self.knows_nothing() && !proofs.is_empty() {
+            return Some(SearchOutcome::End(ReplicaEnd::Removed { may_return: true }));
+        }
         let secret = *self.cx.peers.view.secrets.last().filter(|_| is_in_doubt)?;
         let NodeIdentity { node: id, boot, .. } = self.cx.identity;
         let ends = [

@@ -576,11 +576,17 @@ fn check_serves(
     let cluster = &recorder.cluster;
     let put = Operation::Put(PutCommand::new(RECOVERY_KEY.into(), Bytes::from(name.to_owned())));
     let get = Operation::Get { key: RECOVERY_KEY.into(), at: None, serializable: false };
-    for op in [get, put] {
+    let call = |op: Operation| {
         let limit = deadline.saturating_sub(cluster.clock().now()).max(Duration::from_millis(1));
         let (caller, via, store) = (recorder.clone(), name.to_owned(), store.clone());
-        let call = async move { caller.call(u32::MAX, &via, &store, &op, limit).await };
-        if let CallResponse::Failed { error, .. } = cluster.block_on(call)? {
+        cluster.block_on(async move { caller.call(u32::MAX, &via, &store, &op, limit).await })
+    };
+    for op in [get, put] {
+        let mut response = call(op.clone())?;
+        if clients::may_be_forgotten(recorder, name, &response) {
+            response = call(op)?;
+        }
+        if let CallResponse::Failed { error, .. } = response {
             cluster.fail(format!("{name} fails long after the last fault: {error:?}"));
         }
     }

@@ -234,6 +234,19 @@ fn a_joiner_that_was_removed_before_its_first_snapshot_joins_again() {
     }
 }
 
+/// Without the autopilot, the joiner gets no view, and so no secret to check the proof of removal.
+#[test]
+fn a_joiner_that_was_removed_before_its_first_snapshot_uses_a_new_invitation() {
+    let it = MemberScenario::with(3, |config| config.autopilot(false));
+    it.invite("a", "d");
+    it.crash("d").unwrap();
+    it.remove("a", "d");
+    it.finish(it.at("a").invite("d", "d")).unwrap();
+    it.advance(ELECTION);
+    it.start_and_wait("d");
+    it.await_ready("d");
+}
+
 /// MEM-41
 #[test]
 fn a_member_leaves_at_once_and_can_return() {

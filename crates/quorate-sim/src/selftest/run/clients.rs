@@ -5,9 +5,11 @@ use std::time::Duration;
 use super::{RECOVERY_ELECTIONS, RunSettings, check_serves};
 use crate::failure::Failure;
 use crate::faults::{Fault, Faults};
+use crate::history::{CallError, CallResponse};
 use crate::rng::{Seed, SimRng};
 use crate::selftest::workload::hostile::run_hostile;
 use crate::selftest::workload::{CheckedCaller, Endpoints};
+use quorate::WriteOutcome;
 use quorate::internals::MAX_ORIGINS;
 
 /// Adds a random selection of the faults of clients.
@@ -53,6 +55,20 @@ pub(super) fn check_recovery(
     let mut clients = endpoints.clients().into_iter().flatten();
     let deadline = endpoints.cluster.clock().now() + settings.election * RECOVERY_ELECTIONS;
     clients.try_for_each(|client| check_serves(recorder, &client.name, &client.store, deadline))
+}
+
+/// Returns whether a call has failed like that of a forgotten client that has moved meanwhile.
+pub(super) fn may_be_forgotten(
+    caller: &CheckedCaller,
+    name: &str,
+    response: &CallResponse,
+) -> bool {
+    let is_client = caller.replay.lock().clients.id_of(name.as_bytes()).is_some();
+    is_client
+        && matches!(
+            response,
+            CallResponse::Failed { outcome: WriteOutcome::Unknown, error: CallError::Unavailable }
+        )
 }
 
 /// Counts the rare paths that the replay has found.

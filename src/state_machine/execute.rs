@@ -3,7 +3,7 @@
 use super::client_origins::ClientWrite;
 use super::dedup::Execution;
 use super::lease::LeaseTable;
-use super::queue::{JobContext, JobStep, JobValidator};
+use super::queue::{ClaimCommand, JobContext, JobStep, JobValidator};
 use super::unfinished::{
     ChangeStep, CommandProgress, CommandSource, LargeCommand, UnfinishedCommand,
 };
@@ -132,13 +132,7 @@ impl StateMachine {
                 }
                 Err(rejection) => CommandResponse::Rejected(rejection),
             }),
-            Command::Claim(claim) => {
-                let claimed = self.change_jobs(0, |step| step.claim(&claim));
-                Ok(claimed.map_or_else(CommandResponse::Rejected, |job| CommandResponse::Claimed {
-                    revision: self.mvcc.revision(),
-                    job: job.map(Box::new),
-                }))
-            }
+            Command::Claim(claim) => Ok(self.claim(&claim)),
             Command::Grant { lease, ttl, scope, process } => {
                 Ok(proposal.grant(leases, lease, ttl, &scope, process))
             }
@@ -190,6 +184,14 @@ impl StateMachine {
             }
             Command::ChangeMembers(change) => Ok(self.request_change(origin, *change, entry.index)),
         }
+    }
+
+    fn claim(&mut self, claim: &ClaimCommand) -> CommandResponse {
+        let claimed = self.change_jobs(0, |step| step.claim(claim));
+        claimed.map_or_else(CommandResponse::Rejected, |job| CommandResponse::Claimed {
+            revision: self.mvcc.revision(),
+            job: job.map(Box::new),
+        })
     }
 
     /// Changes jobs in one revision. Only deadlines and `Clear` stop at `max_changes`.

@@ -68,8 +68,12 @@ impl StateMachine {
         const MAX_GARBAGE_BYTES: u64 = 32 << 20;
         if self.mvcc.garbage_bytes() > MAX_GARBAGE_BYTES {
             self.publish();
-            let limits =
-                GcLimits { work: STEP_KEYS, max_pinned_revisions: 0, oldest_watched: None };
+            let limits = GcLimits {
+                work: STEP_KEYS,
+                max_pinned_revisions: 0,
+                oldest_watched: None,
+                defragments: true,
+            };
             while self.mvcc.garbage_bytes() > MAX_GARBAGE_BYTES / 2 && self.collect_garbage(limits)
             {
             }

@@ -40,7 +40,7 @@ impl LeaseProcess {
     fn detached(&self) -> Self {
         match self {
             Self::Client { name, id } => Self::Client { name: name.to_vec().into(), id: *id },
-            member => member.clone(),
+            Self::Member { .. } => self.clone(),
         }
     }
 }

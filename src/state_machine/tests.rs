@@ -298,7 +298,7 @@ proptest! {
             with_gc.collect_garbage(GcLimits {
                 work: work + 1,
                 max_pinned_revisions: 0,
-                oldest_watched: None,
+                oldest_watched: None, defragments: true
             });
             prop_assert_eq!(to_bytes(&without_gc), to_bytes(&with_gc));
             prop_assert_eq!(restored(&without_gc.snapshot()).hash(), with_gc.hash());

@@ -100,6 +100,11 @@ impl KnownPeer {
         Self { peer, hosts, outage, accepted, has_connected: watch::Sender::new(None) }
     }
 
+    /// Returns whether the urgent connection from the member is open.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.accepted.lock().get(&Lane::Urgent).is_some_and(|it| !it.is_closed())
+    }
+
     /// Returns the entries of the address, each with its resolver.
     pub(crate) fn parts(&self) -> Vec<(AddressPart<'_>, &HostResolver)> {
         parts(&self.peer.address).zip(self.hosts.iter().map(Arc::as_ref)).collect()

@@ -62,6 +62,7 @@ impl Outgoing {
         let is_urgent = self.lane == Lane::Urgent;
         loop {
             has_connected.mark_unchanged();
+            let mut was_stable = false;
             if let Some(connection) = self.connect(&mut backoff).await {
                 is_lost = false;
                 self.log_connection();
@@ -78,9 +79,11 @@ impl Outgoing {
                     Err(_) if began.elapsed() < MAX_PAUSE * 2 => {}
                     // The other member has restarted, or the network has failed. The next
                     // attempt shows whether this is worth an event.
-                    Err(_) => backoff = Backoff::default(),
+                    Err(_) => (backoff, was_stable) = (Backoff::default(), true),
                 }
-            } else if let Some(at) = ended_at.filter(|_| backoff.is_refused && is_urgent) {
+            } else if let Some(at) = ended_at.filter(|_| backoff.is_refused && is_urgent)
+                && !self.known.is_connected()
+            {
                 self.endpoint.inbox.report_gone(self.known.peer.id, at);
             }
             // The log entries are in the bulk lane, so only its loss matters to the node.
@@ -88,12 +91,14 @@ impl Outgoing {
                 self.endpoint.inbox.report_unreachable(self.known.peer.id);
             }
             is_lost = true;
+            // After a pause, a crashed member may listen again, and nothing would show its crash.
+            let pause = if was_stable { Duration::ZERO } else { backoff.next_pause() };
             tokio::select! {
                 biased;
                 // The member has started. The reply to its first envelope must not be discarded.
                 _ = has_connected.changed() => {}
                 // Envelopes from before the next attempt would be outdated.
-                is_open = self.queue.discard_for(backoff.next_pause()) => {
+                is_open = self.queue.discard_for(pause) => {
                     if !is_open {
                         return;
                     }

@@ -479,9 +479,14 @@ impl LinkEnd for MemberLink {
 
     fn report_closed(&mut self) {
         let timeout = self.limits.election_timeout;
-        let is_silent = self.was_silent || self.client.store.now().since(self.ponged_at) >= timeout;
-        let is_welcomed = matches!(self.stage, LinkStage::Welcomed(_));
-        if is_welcomed && !is_silent && self.is_current_within(timeout) {
+        let is_overdue = self.client.store.now().since(self.ponged_at) >= timeout;
+        let may_have_left = if is_overdue {
+            // A client that has sent no ping was stalled itself, as often before it is killed.
+            self.ping.is_some() || self.stream.unread_bytes() > 0
+        } else {
+            self.was_silent || !self.is_current_within(timeout)
+        };
+        if matches!(self.stage, LinkStage::Welcomed(_)) && !may_have_left {
             self.client.presence.lock().report_gone();
         }
     }

@@ -123,7 +123,8 @@ fn wide_txn() -> impl Strategy<Value = TxnCommand> {
 fn collect_all(machine: &mut StateMachine, max_pinned_revisions: u64) {
     let revision = machine.mvcc().revision();
     write(machine, Command::Compact { revision });
-    let limits = GcLimits { work: 1000, max_pinned_revisions, oldest_watched: None };
+    let limits =
+        GcLimits { work: 1000, max_pinned_revisions, oldest_watched: None, defragments: true };
     while machine.collect_garbage(limits) {}
 }
 

@@ -161,6 +161,18 @@ fn a_closed_connection_ends_the_session_of_a_client_after_the_grace() {
 
 /// LSE-31
 #[test]
+fn a_client_that_stalls_before_its_crash_loses_its_session_after_the_grace() {
+    let it = Scenario::with_default_timers();
+    let session = it.tied_session(&it.client("worker", &it.others[0]));
+    it.cluster.pause_client("worker", ELECTION * 10).unwrap();
+    it.run(ELECTION * 3);
+    it.cluster.reset_connection("worker").unwrap();
+    it.run(ELECTION / 2);
+    assert!(!it.exists(&session, &it.leader));
+}
+
+/// LSE-31
+#[test]
 fn a_client_keeps_its_session_if_it_returns_or_its_member_fails() {
     let faults: [fn(&Cluster, &str) -> quorate::Result<()>; 5] = [
         |cluster, _| cluster.reset_connection("worker"),

@@ -66,6 +66,25 @@ fn only_a_refusal_after_a_connection_shows_that_a_member_is_gone() {
     assert_eq!((first.0, first), (NodeId::new(2), second));
 }
 
+/// LIN-16. The listener is like a proxy that only the connections to the other member pass.
+#[test]
+fn a_member_whose_own_connection_is_open_is_not_gone() {
+    let ([member, other], (listener, address)) =
+        ([1, 2].map(|id| TestMember::start(id, None)), listen());
+    member.set_peers(&[(2, address)]);
+    other.set_peers(&[(1, member.address())]);
+    other.send_until_received(1, Lane::Urgent, &member, b"before");
+    let [mut urgent, bulk] = accept_both(&listener);
+    assert!(urgent.read_frame().is_empty());
+    drop((listener, urgent));
+    member.wait_for_event(&["cannot connect to a member"]);
+    other.send_until_received(1, Lane::Urgent, &member, b"after");
+    assert!(member.gone.try_recv().is_err());
+
+    drop((other, bulk));
+    member.gone.recv_timeout(TIMEOUT).unwrap();
+}
+
 #[test]
 fn a_member_responds_to_each_ping_once() {
     let (member, (listener, address)) = (TestMember::start(1, None), listen());

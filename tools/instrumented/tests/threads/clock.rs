@@ -1,7 +1,11 @@
 //! The simulated clock of a node. It reads the time from `sync/time.rs`.
 
+use std::sync::LazyLock;
+
 use crate::sync::time;
-use crate::time::Instant;
+use crate::time::{Instant, nanos};
+
+static ZERO: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
 
 /// Replaces the clock in `src/node/clock.rs`.
 #[derive(Clone, Copy, Debug)]
@@ -17,11 +21,15 @@ impl NodeClock {
         time::read()
     }
 
+    /// Converts a result of [`system_time`](Self::system_time) back to a simulated time.
+    #[expect(clippy::unused_self, reason = "has the same signature as the original")]
+    pub(crate) fn local_time(&self, at: std::time::Instant) -> Instant {
+        Instant::from_nanos(nanos(at.saturating_duration_since(*ZERO)))
+    }
+
     /// Converts a simulated time to a system time. Only differences between results are meaningful.
     #[expect(clippy::unused_self, reason = "has the same signature as the original")]
     pub(crate) fn system_time(&self, at: Instant) -> std::time::Instant {
-        static ZERO: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
-        let zero = *ZERO.get_or_init(std::time::Instant::now);
-        zero.checked_add(std::time::Duration::from_nanos(at.nanos())).unwrap_or(zero)
+        ZERO.checked_add(std::time::Duration::from_nanos(at.nanos())).unwrap_or(*ZERO)
     }
 }

@@ -81,7 +81,12 @@ fn run(case: &str, count: u64) -> Result<(), Box<dyn Error>> {
         // Write once more, because a compaction keeps any tombstones at the compacted revision.
         put(&mut store, 0);
         store.compact(store.revision())?;
-        let step = GcLimits { work: 256, max_pinned_revisions: 0, oldest_watched: None };
+        let step = GcLimits {
+            work: 256,
+            max_pinned_revisions: 0,
+            oldest_watched: None,
+            defragments: true,
+        };
         while store.collect_garbage(step) {}
     }
     let keys = if case == "full" { count } else { count / 10 };

@@ -192,16 +192,15 @@ impl<C: LoadClient> ClientTask<C> {
             print_time();
             drop(read_line());
         };
-        loop {
-            let result = match client.session(SHORTEST_ETCD_TTL).await {
-                Ok(session) => client.with_lock(&session, hold).await,
-                Err(error) => Err(error),
-            };
-            if result.is_ok() {
-                return Ok(json!({}));
-            }
+        let mut session = client.session(SHORTEST_ETCD_TTL).await?;
+        while client.with_lock(&session, hold).await.is_err() {
             sleep(RETRY_PAUSE).await;
+            // A second session would wait forever behind the place of the first one in the queue.
+            if let Ok(false) = client.is_alive(&session).await {
+                session = client.session(SHORTEST_ETCD_TTL).await?;
+            }
         }
+        Ok(json!({}))
     }
 
     /// Connects idle clients, and prints an empty result. The next line says that the member is

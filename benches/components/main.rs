@@ -55,7 +55,8 @@ fn put(store: &mut Mvcc, key: &[u8]) {
 /// Frees all old versions, in the same steps as a node but without pauses between them.
 fn compact(store: &mut Mvcc) {
     store.compact(store.revision()).unwrap();
-    let step = GcLimits { work: 256, max_pinned_revisions: 0, oldest_watched: None };
+    let step =
+        GcLimits { work: 256, max_pinned_revisions: 0, oldest_watched: None, defragments: true };
     while store.collect_garbage(step) {}
 }
 

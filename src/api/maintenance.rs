@@ -164,7 +164,7 @@ impl Method for HashMethod {
 
     fn finish(&mut self, store: &Store, response: Response) -> Result<Steps<HashResponse>> {
         let history = match response {
-            Response::Pinned(history) => history,
+            Response::Pinned(history) => *history,
             Response::Hash(KeyHash { current, value, revision, compacted }) => {
                 let header = Header::new(store, current);
                 return Ok(Steps::Done(HashResponse { header, hash: value, revision, compacted }));

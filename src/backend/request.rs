@@ -161,7 +161,7 @@ pub enum Response {
     /// The result of opening a managed lease.
     Opened(LeaseOpened),
     /// The history of the published state, pinned so that it stays readable.
-    Pinned(PinnedHistory),
+    Pinned(Box<PinnedHistory>),
     Members(Box<MemberList>),
     /// The requested keys with their values.
     Values(Vec<KeyValue>),

@@ -246,11 +246,12 @@ impl MvccReader {
         while max_records > 0 {
             let step = max_records.min(CHUNK_RECORDS);
             let (chunk, published) = self.history_chunk(from, step).map_err(|_| self.revision())?;
-            let records = records_up_to(chunk.records(), published);
-            let Some(last) = records.last() else { return Ok(from.max((published.next(), 0))) };
-            records.iter().for_each(&mut visit);
+            let Some(last) = chunk.records().next_back() else {
+                return Ok(from.max((published.next(), 0)));
+            };
+            chunk.records().for_each(&mut visit);
             from = last.next_position();
-            max_records -= records.len();
+            max_records -= chunk.records().count();
         }
         Ok(from)
     }
@@ -289,13 +290,12 @@ impl MvccReader {
         let ChangesQuery { mut from, mut max_records, .. } = *collector.query;
         loop {
             let (chunk, published) = self.history_chunk(from, max_records.min(CHUNK_RECORDS))?;
-            let records = records_up_to(chunk.records(), published);
-            let Some(last) = records.last() else { return Ok((published.next(), 0)) };
-            if let Some(stopped) = collector.collect(records) {
+            let Some(last) = chunk.records().next_back() else { return Ok((published.next(), 0)) };
+            if let Some(stopped) = collector.collect(chunk.records()) {
                 return Ok(stopped);
             }
             from = last.next_position();
-            max_records -= records.len();
+            max_records -= chunk.records().count();
             if max_records == 0 {
                 return Ok(from);
             }
@@ -313,7 +313,7 @@ impl MvccReader {
         if self.is_available(from) { Ok(()) } else { Err(self.oldest_available()) }
     }
 
-    /// Returns records from a position on, published or not, and the published revision.
+    /// Returns published records from a position on, and the published revision.
     fn history_chunk(
         &self,
         from: Position,
@@ -321,7 +321,8 @@ impl MvccReader {
     ) -> Result<(HistoryChunk, Revision), Revision> {
         let history = self.index.history.read();
         if self.is_available(from.0) {
-            return Ok((history.chunk(from, max), self.revision()));
+            let published = self.revision();
+            return Ok((history.chunk(from, published, max), published));
         }
         Err(self.oldest_available())
     }
@@ -354,7 +355,7 @@ impl ChangeCollector<'_> {
     /// Adds an event for each of the records that the query requests.
     ///
     /// Returns the position to continue at if the size limit was reached, otherwise `None`.
-    fn collect(&mut self, records: &[Record]) -> Option<Position> {
+    fn collect<'r>(&mut self, records: impl IntoIterator<Item = &'r Record>) -> Option<Position> {
         for record in records {
             let ChangesQuery { range, filter, .. } = self.query;
             let key = record.key();
@@ -382,10 +383,4 @@ impl ChangeCollector<'_> {
         // Check after the read: the GC bound is raised before anything is freed.
         self.index.pins.is_available(before).then(|| KeyValue::new(prev))
     }
-}
-
-/// Returns the records at or before a revision.
-fn records_up_to(records: &[Record], last: Revision) -> &[Record] {
-    let end = records.partition_point(|record| record.main() <= last);
-    &records[..end]
 }

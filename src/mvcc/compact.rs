@@ -9,10 +9,10 @@
 //!
 //! [`Mvcc::compact`] only raises the compacted revision, which is the oldest readable one.
 //! [`Mvcc::collect_garbage`] frees the records later, a few per call. Each GC step continues
-//! through the history where the previous one stopped. For every key that it finds there, it
-//! removes the versions that the compaction discards, up to the position that the step reaches.
-//! Before that position, only records that the compaction keeps are left. After it, nothing has
-//! changed yet.
+//! through the history where the previous one stopped. For every record that it finds there, it
+//! removes the version that the record supersedes, and the record itself if it is a discarded
+//! tombstone. Before the position that the step reaches, only records that the compaction keeps are
+//! left. After it, nothing has changed yet.
 //!
 //! Records share pages, and a page is freed when all of its records are. GC therefore also
 //! *repacks* records: it copies the remaining ones of a page to a new page.
@@ -32,9 +32,6 @@ use crate::ids::COUNTER_LIMIT;
 /// Copying a block that a state snapshot still uses costs as much as examining this many records.
 const BLOCK_COPY_WORK: usize = 32;
 
-/// The number of the oldest versions of a key that GC prefetches. Most keys have no more.
-const PREFETCH_VERSIONS: usize = 4;
-
 /// The limits of a GC step.
 #[derive(Clone, Copy, Debug)]
 pub struct GcLimits {
@@ -48,6 +45,8 @@ pub struct GcLimits {
     /// The oldest revision that a watcher still has to receive. Watchers before
     /// [`Mvcc::min_protected_revision`] are ignored.
     pub oldest_watched: Option<Revision>,
+    /// Whether to repack the blocks that have lost only a few records, once all garbage is freed.
+    pub defragments: bool,
 }
 
 /// The progress of garbage collection.
@@ -155,7 +154,7 @@ impl Mvcc {
             return true;
         }
         if self.gc.is_complete(Some(compacted)) {
-            return self.repack_fragmented_blocks(left);
+            return limits.defragments && self.repack_fragmented_blocks(left);
         }
         let min_protected = self.min_protected_revision(limits.max_pinned_revisions);
         let goal =
@@ -168,17 +167,15 @@ impl Mvcc {
         let candidates = candidates.take_while(|record| record.main() <= goal).take(left);
         let candidates: Vec<Record> = candidates.cloned().collect();
         drop(history);
-        let upto = candidates.last().map_or(goal, Record::main);
         let mut dropped = Vec::new();
-        for (at, record) in candidates.iter().enumerate() {
-            if at.is_multiple_of(PREFETCH_KEYS) {
-                let keys = candidates[at..].iter().take(PREFETCH_KEYS).map(Record::key);
-                self.index.prefetch(keys, PREFETCH_VERSIONS);
-            }
-            // This removes all discarded versions of the key up to `upto`, not only `record`.
-            self.index.compact(record.key(), upto, goal, &mut dropped);
-            left = left.saturating_sub(1).saturating_sub(self.remove_from_history(&mut dropped));
-            self.gc.next = record.next_position();
+        for batch in candidates.chunks(PREFETCH_KEYS) {
+            // A first version supersedes at most a tombstone, and a tombstone before the goal was
+            // removed when GC reached it.
+            let superseding = || batch.iter().filter(|it| it.version() != 1 || it.main() == goal);
+            self.index.prefetch_versions(superseding().map(Record::key));
+            superseding().for_each(|record| self.index.compact(record, goal, &mut dropped));
+            left = left.saturating_sub(batch.len() + self.remove_from_history(&mut dropped));
+            self.gc.next = batch[batch.len() - 1].next_position();
             if left == 0 {
                 return true;
             }
@@ -187,8 +184,8 @@ impl Mvcc {
         if self.gc.is_complete(Some(compacted)) {
             self.index.sizes.mark_clean();
         }
-        !self.gc.sparse_blocks.is_empty()
-            || (self.gc.is_complete(Some(compacted)) && self.repack_fragmented_blocks(left))
+        let defragments = limits.defragments && self.gc.is_complete(Some(compacted));
+        !self.gc.sparse_blocks.is_empty() || (defragments && self.repack_fragmented_blocks(left))
     }
 
     /// Repacks blocks that use at most half of their pages, a few records at a time.
@@ -202,7 +199,7 @@ impl Mvcc {
             left = left.saturating_sub(step.examined.max(1));
             match step.next {
                 Some(next) => drop(self.gc.sparse_blocks.insert(block, next)),
-                None => self.index.history.write().merge_small_block(block),
+                None => drop(self.index.history.write().merge_with_neighbor(block)),
             }
         }
         left
@@ -236,7 +233,7 @@ impl Mvcc {
         let (index, pages) = (&self.index, &mut self.packed_pages);
         let history = index.history.read();
         let keys = history.iter_from(from.max(block)).take(REPACK_RECORDS).map(Record::key);
-        index.prefetch(keys, PREFETCH_VERSIONS);
+        index.prefetch_versions(keys);
         drop(history);
         index.history.write().repack(block, from, pages, |old, new| index.relocate(old, new))
     }
@@ -245,9 +242,11 @@ impl Mvcc {
     ///
     /// Returns the cost of all copied blocks: [`BLOCK_COPY_WORK`] for each.
     fn remove_from_history(&mut self, dropped: &mut Vec<Record>) -> usize {
-        let mut cost = 0;
+        let (mut history, mut cost) = (self.index.history.write(), 0);
+        history.prefetch(dropped);
         for record in dropped.drain(..) {
-            let removed = self.index.remove_from_history(&record);
+            let removed = history.remove(&record);
+            self.index.sizes.remove(&record);
             cost += if removed.copied { BLOCK_COPY_WORK } else { 0 };
             if let Some(block) = removed.sparse_block {
                 // If the block is being repacked already, keep the position to continue at.

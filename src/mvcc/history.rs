@@ -1,9 +1,13 @@
 //! All records by revision, for state snapshots, hashes and watchers that catch up.
 
+mod block;
+
 use std::collections::BTreeMap;
+use std::hint::black_box;
 use std::ops::Range;
 use std::sync::Arc;
 
+use self::block::HistoryBlock;
 use super::record::{Position, Record, RecordPages};
 use crate::ids::Revision;
 
@@ -27,40 +31,13 @@ pub(super) const REPACK_RECORDS: usize = 64;
 /// otherwise keep a whole page in memory.
 const MAX_TAIL_GAP_BYTES: usize = 256 << 10;
 
-/// A block of consecutive records.
-///
-/// Pinned histories share blocks. Garbage collection copies a shared block before it changes it.
-#[derive(Clone)]
-pub(super) struct HistoryBlock {
-    /// Ascending by position.
-    records: Vec<Record>,
-    usage: PageUsage,
-}
-
-/// How much of the shared pages the records of a block use, in bytes.
-#[derive(Clone, Copy, Default)]
-struct PageUsage {
-    used: usize,
-    /// The space of the records that were removed since the block was last packed.
-    gaps: usize,
-}
-
-impl PageUsage {
-    fn remove(&mut self, record: &Record) {
-        self.used = self.used.checked_sub(record.page_bytes()).expect("the record was counted");
-        self.gaps += record.page_bytes();
-    }
-
-    /// Returns whether there are gaps, and they take at least `1 / divisor` of the space.
-    fn has_gaps(self, divisor: usize) -> bool {
-        self.gaps > 0 && self.gaps * divisor >= self.used + self.gaps
-    }
-}
+/// A position after all records.
+const END: Position = (Revision::new(u64::MAX), 0);
 
 /// The result of [`MvccHistory::remove`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RecordRemoval {
-    /// Whether a block was copied, which takes about ten times as long as the removal itself.
+    /// Whether a block was copied, which takes much longer than the removal itself.
     pub(super) copied: bool,
     /// The id of the block if it needs [`MvccHistory::repack`], because its records use at most
     /// half of their pages.
@@ -92,34 +69,34 @@ pub(super) struct FragmentationScan {
 pub(super) struct MvccHistory {
     /// The blocks by id. The id of a block is the position of its original first record. It
     /// stays the same when that record is removed.
+    ///
+    /// Pinned histories share blocks. GC copies a shared block before it changes it.
     blocks: BTreeMap<Position, Arc<HistoryBlock>>,
-    tail: Vec<Record>,
-    tail_usage: PageUsage,
+    tail: HistoryBlock,
     len: usize,
 }
 
 impl MvccHistory {
     /// Adds the newest record. Its position must be after all others.
     pub(super) fn push(&mut self, record: Record) {
-        debug_assert!(
-            self.tail.last().is_none_or(|last| last.position() < record.position()),
-            "the positions of the history ascend"
-        );
+        let position = record.position();
+        if !self.tail.reaches(position) {
+            self.seal_tail();
+        }
         self.len += 1;
-        self.tail_usage.used += record.page_bytes();
-        self.tail.push(record);
-        if self.tail.len() >= BLOCK_RECORDS {
+        self.tail.push(position, record);
+        if self.tail.totals().records >= BLOCK_RECORDS {
             self.seal_tail();
         }
     }
 
     /// Turns the tail into a block. Returns the id of the block, or `None` if the tail is empty.
     fn seal_tail(&mut self) -> Option<Position> {
-        let usage = std::mem::take(&mut self.tail_usage);
-        let block_id = self.tail.first()?.position();
-        let mut records = std::mem::replace(&mut self.tail, Vec::with_capacity(BLOCK_RECORDS));
-        records.shrink_to_fit();
-        self.blocks.insert(block_id, Arc::new(HistoryBlock { records, usage }));
+        let mut block =
+            std::mem::replace(&mut self.tail, HistoryBlock::with_capacity(BLOCK_RECORDS));
+        block.close_holes();
+        let block_id = block.position(0)?;
+        self.blocks.insert(block_id, Arc::new(block));
         Some(block_id)
     }
 
@@ -128,63 +105,75 @@ impl MvccHistory {
         self.len
     }
 
-    /// Returns up to `max` records from position `first` on, all from the same block.
+    /// Returns up to `max` records from position `first` to revision `last`, all from one block.
     ///
     /// The chunk is empty only if there are no such records. It does not borrow the history, and it
     /// stays the same when records are removed later.
-    pub(super) fn chunk(&self, first: Position, max: usize) -> HistoryChunk {
-        let block_id = self.block_of(first).unwrap_or(first);
-        let index_of_first =
-            |records: &[Record]| records.partition_point(|it| it.position() < first);
-        for block in self.blocks.range(block_id..).map(|(_, block)| block) {
-            let begin = index_of_first(&block.records);
-            let end = (begin + max).min(block.records.len());
-            if begin < end {
-                return HistoryChunk::Block(Arc::clone(block), begin..end);
+    pub(super) fn chunk(&self, first: Position, last: Revision, max: usize) -> HistoryChunk {
+        let span = |block: &HistoryBlock| {
+            let begin = block.slot_from(first);
+            let begin = begin + block.slots()[begin..].iter().position(Option::is_some)?;
+            Some(begin..block.slot_from((last.next(), 0)).clamp(begin, begin + max))
+        };
+        match self.blocks_from(first).find_map(|block| Some((block, span(block)?))) {
+            Some((block, span)) => HistoryChunk::Block(Arc::clone(block), span),
+            None => {
+                HistoryChunk::Tail(self.tail.slots()[span(&self.tail).unwrap_or(0..0)].to_vec())
             }
         }
-        let tail = &self.tail[index_of_first(&self.tail)..];
-        HistoryChunk::Tail(tail.iter().take(max).cloned().collect())
     }
 
     /// Returns the records from position `first` on.
     pub(super) fn iter_from(&self, first: Position) -> impl Iterator<Item = &Record> {
-        let block_id = self.block_of(first).unwrap_or(first);
-        let blocks = self.blocks.range(block_id..).map(|(_, block)| block.records.as_slice());
-        blocks.chain(std::iter::once(self.tail.as_slice())).flat_map(move |records| {
-            let before = records.partition_point(|record| record.position() < first);
-            &records[before..]
-        })
+        let blocks = self.blocks_from(first).map(Arc::as_ref).chain([&self.tail]);
+        blocks.flat_map(move |block| block.iter_from(first))
+    }
+
+    fn blocks_from(&self, first: Position) -> impl Iterator<Item = &Arc<HistoryBlock>> {
+        self.blocks.range(self.block_of(first).unwrap_or(first)..).map(|(_, block)| block)
     }
 
     /// Returns the id of the block that covers the position, or `None` if the tail does.
     fn block_of(&self, position: Position) -> Option<Position> {
-        if self.tail.first().is_some_and(|first| first.position() <= position) {
-            return None;
-        }
-        self.blocks.range(..=position).next_back().map(|(id, _)| *id)
+        let block = || self.blocks.range(..=position).next_back().map(|(id, _)| *id);
+        if self.is_in_tail(position) { None } else { block() }
     }
 
-    /// Removes a record, which must be in the history. The cost depends on the size of its block.
+    fn is_in_tail(&self, position: Position) -> bool {
+        self.tail.position(0).is_some_and(|first| first <= position)
+    }
+
+    /// Speeds up the removal of these records (`prefetch.rs`).
+    pub(super) fn prefetch(&self, records: &[Record]) {
+        for record in records {
+            black_box(record.as_bytes().first().copied());
+        }
+        for position in records.iter().map(Record::position) {
+            if let Some((_, block)) = self.blocks.range(..=position).next_back() {
+                black_box(block.slots().get(block.slot_from(position)).map(Option::is_some));
+            }
+        }
+    }
+
+    /// Removes a record, which must be in the history.
     pub(super) fn remove(&mut self, record: &Record) -> RecordRemoval {
         self.len -= 1;
-        let Some(block_id) = self.block_of(record.position()) else {
-            remove_record(&mut self.tail, &mut self.tail_usage, record);
-            let has_gaps = self.tail_usage.gaps >= MAX_TAIL_GAP_BYTES;
+        let position = record.position();
+        if self.is_in_tail(position) {
+            self.tail.remove(position, record);
+            let has_gaps = self.tail.gaps >= MAX_TAIL_GAP_BYTES;
             let sparse_block = has_gaps.then(|| self.seal_tail()).flatten();
             return RecordRemoval { copied: false, sparse_block };
-        };
-        let block = self.blocks.get_mut(&block_id).expect("the id is that of a block");
-        let is_shared = Arc::get_mut(block).is_none();
-        let block = Arc::make_mut(block);
-        remove_record(&mut block.records, &mut block.usage, record);
-        let remaining = block.records.len();
-        if remaining * 2 <= block.records.capacity() {
-            block.records.shrink_to_fit();
         }
-        let is_sparse = remaining > 0 && block.usage.has_gaps(2);
+        let found = self.blocks.range_mut(..=position).next_back();
+        let (&block_id, block) = found.expect("the history has the records of the index");
+        let is_shared = Arc::strong_count(block) > 1;
+        let block = Arc::make_mut(block);
+        block.remove(position, record);
+        let remaining = block.totals().records;
+        let is_sparse = remaining > 0 && block.has_gaps(2);
         if remaining.is_multiple_of(MERGE_CHECK_INTERVAL) && !is_sparse {
-            let copied = self.merge_with_neighbor(block_id, remaining);
+            let copied = self.merge_with_neighbor(block_id);
             return RecordRemoval { copied: is_shared || copied, sparse_block: None };
         }
         RecordRemoval { copied: is_shared, sparse_block: is_sparse.then_some(block_id) }
@@ -193,35 +182,36 @@ impl MvccHistory {
     /// Copies some records of a block into `pages`, starting at position `from`.
     ///
     /// This frees the pages of the old records when no other records are left in them. `relocate`
-    /// receives an old record and its copy. It must replace the old record in the index, and return
-    /// false if the index does not contain it. The history then keeps the old record.
+    /// receives an old record and its copy. It must replace the old record in the index.
     pub(super) fn repack(
         &mut self,
         block_id: Position,
         from: Position,
         pages: &mut RecordPages,
-        relocate: impl Fn(&Record, Record) -> bool,
+        relocate: impl Fn(&Record, Record),
     ) -> RepackStep {
         let Some(block) = self.blocks.get_mut(&block_id) else { return RepackStep::default() };
         let block = Arc::make_mut(block);
-        let begin = block.records.partition_point(|record| record.position() < from);
-        let end = (begin + REPACK_RECORDS).min(block.records.len());
-        if begin == 0 {
+        let (mut slot, mut examined) = (block.slot_from(from), 0);
+        if slot == 0 {
             // Records of several blocks would keep each other's page in memory.
             *pages = RecordPages::default();
         }
-        pages.expect_copies_of(&block.records[begin..]);
-        let records = &mut block.records[begin..end];
-        for record in &mut *records {
-            let copy = pages.copy(record);
-            if relocate(record, copy.clone()) {
-                *record = copy;
+        pages.expect_copies_of(block.iter_from(from));
+        while let Some(found) = block.slots().get(slot).filter(|_| examined < REPACK_RECORDS) {
+            if let Some(record) = found {
+                let copy = pages.copy(record);
+                relocate(record, copy.clone());
+                block.replace(slot, copy);
+                examined += 1;
             }
+            slot += 1;
         }
-        let examined = records.len();
-        let next = block.records.get(end).map(Record::position);
+        let next =
+            block.iter_from(block.position(slot).unwrap_or(END)).next().map(Record::position);
         if next.is_none() {
-            block.usage.gaps = 0;
+            block.gaps = 0;
+            block.close_holes();
         }
         RepackStep { examined, next }
     }
@@ -233,34 +223,19 @@ impl MvccHistory {
     pub(super) fn replace(
         &mut self,
         range: Range<Position>,
-        max: usize,
+        mut max: usize,
         mut copy: impl FnMut(&Record) -> Option<Record>,
     ) -> Option<Position> {
         let first = self.iter_from(range.start).next()?.position();
-        let (records, usage) = match self.block_of(first).and_then(|id| self.blocks.get_mut(&id)) {
-            Some(block) => {
-                let HistoryBlock { records, usage } = Arc::make_mut(block);
-                (records, usage)
-            }
-            None => (&mut self.tail, &mut self.tail_usage),
-        };
-        let (begin, mut next) = (records.partition_point(|it| it.position() < first), None);
-        for record in records[begin..].iter_mut().take(max) {
-            let Some(new) = (record.position() < range.end).then(|| copy(record)).flatten() else {
-                break;
-            };
-            usage.used = usage.used + new.page_bytes() - record.page_bytes();
-            next = Some(new.next_position());
-            *record = new;
+        let block = self.block_of(first).and_then(|id| self.blocks.get_mut(&id));
+        let (block, mut next) = (block.map_or(&mut self.tail, Arc::make_mut), None);
+        for slot in block.slot_from(first)..block.slot_from(range.end) {
+            let Some(record) = &block.slots()[slot] else { continue };
+            let Some(new) = (max > 0).then(|| copy(record)).flatten() else { break };
+            (next, max) = (Some(new.next_position()), max - 1);
+            block.replace(slot, new);
         }
         next
-    }
-
-    /// Merges a block with a neighbor if the records of both fit into one block.
-    pub(super) fn merge_small_block(&mut self, block_id: Position) {
-        if let Some(len) = self.blocks.get(&block_id).map(|block| block.records.len()) {
-            self.merge_with_neighbor(block_id, len);
-        }
     }
 
     /// Searches up to `max_blocks` blocks, starting at position `from`, for a fragmented one.
@@ -271,7 +246,7 @@ impl MvccHistory {
         for (block_id, block) in self.blocks.range(from..).take(max_blocks) {
             scan.examined += 1;
             scan.next = Some((block_id.0, block_id.1 + 1));
-            if block.usage.has_gaps(8) {
+            if block.has_gaps(8) {
                 scan.found = Some(*block_id);
                 break;
             }
@@ -279,96 +254,95 @@ impl MvccHistory {
         scan
     }
 
-    /// Merges a block of `len` records with a neighbor if the records of both fit into one block.
+    /// Merges a block with a neighbor if the records of both fit into one block.
     ///
     /// Removes the block if it is empty. Returns whether a block was copied.
-    fn merge_with_neighbor(&mut self, block_id: Position, len: usize) -> bool {
-        if len == 0 {
+    pub(super) fn merge_with_neighbor(&mut self, block_id: Position) -> bool {
+        let Some(own) = self.blocks.get_key_value(&block_id) else { return false };
+        if own.1.totals().records == 0 {
             self.blocks.remove(&block_id);
             return false;
         }
-        let fits = |other: &HistoryBlock| other.records.len() + len <= BLOCK_RECORDS;
-        let before = self.blocks.range(..block_id).next_back().filter(|(_, block)| fits(block));
-        let pair = before.map(|(before, _)| (*before, block_id)).or_else(|| {
-            let (after, _) =
-                self.blocks.range(block_id..).nth(1).filter(|(_, block)| fits(block))?;
-            Some((block_id, *after))
+        let before = self.blocks.range(..block_id).next_back().map(|before| (before, own));
+        let after = self.blocks.range(block_id..).nth(1).map(|after| (own, after));
+        let pair = before.into_iter().chain(after).find(|((_, left), (_, right))| {
+            left.totals().records + right.totals().records <= BLOCK_RECORDS
+                && right.last_position().is_some_and(|last| left.reaches(last))
         });
-        let Some((left, right)) = pair else { return false };
+        let Some(((&left, _), (&right, _))) = pair else { return false };
         let right = self.blocks.remove(&right).expect("the id is that of a block");
         let left = self.blocks.get_mut(&left).expect("the id is that of a block");
-        let (left, right) = (Arc::make_mut(left), Arc::unwrap_or_clone(right));
-        left.records.extend(right.records);
-        left.usage.used += right.usage.used;
-        left.usage.gaps += right.usage.gaps;
+        Arc::make_mut(left).append(Arc::unwrap_or_clone(right));
         true
     }
 
     /// Returns the records at or before a revision. Later changes do not affect them.
     pub(super) fn pin(&self, upto: Revision) -> PinnedRecords {
-        let before_end = |records: &[Record]| {
-            let end = records.partition_point(|record| record.main() <= upto);
-            records[..end].to_vec()
-        };
-        let blocks = self.blocks.range(..=(upto, u32::MAX)).map(|(_, block)| block);
-        let mut blocks: Vec<_> = blocks.cloned().collect();
-        let ends_later =
-            |block: &mut Arc<HistoryBlock>| block.records.last().is_some_and(|it| it.main() > upto);
-        // Only the last of these blocks can also contain records after `upto`.
-        let tail = match blocks.pop_if(ends_later) {
-            Some(block) => before_end(&block.records),
-            None => before_end(&self.tail),
-        };
-        PinnedRecords { blocks, tail }
+        let end = (upto.next(), 0);
+        let mut blocks: Vec<_> = self.blocks.range(..end).map(|(_, it)| Arc::clone(it)).collect();
+        if self.is_in_tail((upto, u32::MAX)) {
+            blocks.push(Arc::new(self.tail.clone()));
+        }
+        // Only the last of these blocks can also contain later records.
+        if let Some(last) = blocks.last_mut().filter(|it| it.last_position() >= Some(end)) {
+            Arc::make_mut(last).truncate(end);
+        }
+        PinnedRecords(blocks)
     }
 }
 
 /// Consecutive records of the history.
 pub(super) enum HistoryChunk {
     Block(Arc<HistoryBlock>, Range<usize>),
-    Tail(Vec<Record>),
+    Tail(Vec<Option<Record>>),
 }
 
 impl HistoryChunk {
-    pub(super) fn records(&self) -> &[Record] {
-        match self {
-            Self::Block(block, span) => &block.records[span.clone()],
-            Self::Tail(records) => records,
-        }
+    pub(super) fn records(&self) -> impl DoubleEndedIterator<Item = &Record> {
+        let slots = match self {
+            Self::Block(block, span) => &block.slots()[span.clone()],
+            Self::Tail(slots) => slots,
+        };
+        slots.iter().flatten()
     }
-}
-
-/// Removes a record from a list.
-///
-/// Compares pointers, so that the other records are not fetched from memory.
-fn remove_record(records: &mut Vec<Record>, usage: &mut PageUsage, record: &Record) {
-    let index = records.iter().position(|other| other.ptr_eq(record));
-    usage.remove(&records.remove(index.expect("the history has the records of the index")));
 }
 
 /// The records of the history at one moment.
 #[derive(Clone)]
-pub(super) struct PinnedRecords {
-    blocks: Vec<Arc<HistoryBlock>>,
-    tail: Vec<Record>,
-}
+pub(super) struct PinnedRecords(Vec<Arc<HistoryBlock>>);
 
 impl PinnedRecords {
     pub(super) fn len(&self) -> usize {
-        let in_blocks: usize = self.blocks.iter().map(|block| block.records.len()).sum();
-        in_blocks + self.tail.len()
+        self.0.iter().map(|block| block.totals().records).sum()
+    }
+
+    pub(super) fn large_value_bytes(&self) -> u64 {
+        self.0.iter().map(|block| block.totals().large_value_bytes).sum()
+    }
+
+    /// Returns the total size of the records in a range.
+    pub(super) fn size_in(&self, range: &Range<Position>) -> u64 {
+        let is_within = |block: &&HistoryBlock| block.position(0) < Some(range.end);
+        self.blocks_from(range.start).take_while(is_within).map(|it| it.size_in(range)).sum()
+    }
+
+    pub(super) fn positions(&self) -> impl Iterator<Item = Position> {
+        self.0.iter().flat_map(|block| block.positions())
     }
 
     /// Returns the records from position `first` on.
     pub(super) fn iter_from(&self, first: Position) -> impl Iterator<Item = &Record> {
-        let is_before = move |record: &Record| record.position() < first;
-        let skipped = self.blocks.partition_point(|it| it.records.last().is_some_and(is_before));
-        let blocks = self.blocks[skipped..].iter().flat_map(|block| &block.records);
-        blocks.chain(&self.tail).skip_while(move |record| is_before(record))
+        self.blocks_from(first).flat_map(move |block| block.iter_from(first))
+    }
+
+    fn blocks_from(&self, first: Position) -> impl Iterator<Item = &HistoryBlock> {
+        let is_before =
+            |it: &Arc<HistoryBlock>| it.last_position().is_some_and(|last| last < first);
+        self.0[self.0.partition_point(is_before)..].iter().map(Arc::as_ref)
     }
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Record> {
-        self.blocks.iter().flat_map(|block| &block.records).chain(&self.tail)
+        self.0.iter().flat_map(|block| block.slots().iter().flatten())
     }
 }
 

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockUpgradableReadGuard as Upgradable};
 
-use super::history::{MvccHistory, RecordRemoval};
+use super::history::MvccHistory;
 use super::leaf::{KeyVersions, Leaf};
 use super::pins::RevisionPins;
 use super::query::Order;
@@ -273,13 +273,6 @@ impl KeyIndex {
         self.history.write().push(record);
     }
 
-    /// Removes a record from the history.
-    pub(super) fn remove_from_history(&self, record: &Record) -> RecordRemoval {
-        let removed = self.history.write().remove(record);
-        self.sizes.remove(record);
-        removed
-    }
-
     /// Makes all records up to `revision` readable.
     pub(super) fn publish(&self, revision: Revision) {
         self.published.store(revision.get(), Ordering::Release);
@@ -291,22 +284,17 @@ impl KeyIndex {
         self.compacted.store(stored, Ordering::Release);
     }
 
-    /// Removes the versions of `key` at or before `upto` that a compaction at `at` discards.
+    /// Removes the versions that a record supersedes, for a compaction at `at` or after the record.
     ///
-    /// Appends them to `dropped`. Reads before `at` must already fail when this is called.
-    pub(super) fn compact(
-        &self,
-        key: &[u8],
-        upto: Revision,
-        at: Revision,
-        dropped: &mut Vec<Record>,
-    ) {
+    /// Removes the record too if it is a tombstone before `at`. Appends all of them to `dropped`.
+    /// Reads before `at` must already fail when this is called.
+    pub(super) fn compact(&self, record: &Record, at: Revision, dropped: &mut Vec<Record>) {
+        let (key, is_discarded) = (record.key(), record.is_tombstone() && record.main() < at);
         let is_sparse = {
             let tree = self.tree.read();
             let mut leaf = tree.leaf_of(key).write();
-            let Ok(slot_index) = leaf.find(key) else { return };
             let before = leaf.len();
-            leaf.compact(slot_index, upto, at, dropped);
+            leaf.compact(record, is_discarded, dropped);
             // Retry the merge after every fourth removal: the neighbors may have no room at first.
             leaf.len() < before && leaf.len() <= SPARSE_SLOTS && leaf.len().is_multiple_of(4)
         };
@@ -315,15 +303,15 @@ impl KeyIndex {
         }
     }
 
-    /// Replaces `old` by its copy `new`. Returns false if `old` is not in the index.
-    pub(super) fn relocate(&self, old: &Record, new: Record) -> bool {
+    /// Replaces `old` by its copy `new`.
+    pub(super) fn relocate(&self, old: &Record, new: Record) {
         let tree = self.tree.read();
-        tree.leaf_of(old.key()).write().relocate(old, new)
+        tree.leaf_of(old.key()).write().relocate(old, new);
     }
 
     /// Replaces `old` in the tree by `new`, which can have the other form. Returns `new`.
     pub(super) fn replace(&self, old: &Record, new: Record) -> Record {
-        assert!(self.relocate(old, new.clone()), "the index has the records of the history");
+        self.relocate(old, new.clone());
         self.sizes.change_values(new.evictable_bytes(), old.evictable_bytes());
         new
     }

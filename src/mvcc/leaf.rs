@@ -331,49 +331,60 @@ impl Leaf {
         Revision::new(newest.unwrap_or(0))
     }
 
-    /// Compacts the key in a slot, as described at [`super::index::KeyIndex::compact`].
+    /// Returns the index of a key that the leaf has. Usually reads no record.
+    fn find_present(&self, key: &[u8]) -> usize {
+        let (head, heads) = (key_head(key, self.prefix_len), &self.heads[..self.len]);
+        let first = heads.partition_point(|&other| other < head);
+        if heads.get(first + 1) != Some(&head) {
+            return first;
+        }
+        self.find(key).expect("the leaf has the key")
+    }
+
+    /// Returns the slot of a record of this leaf, and the number of versions before the record.
+    fn locate(&self, record: &Record) -> (usize, usize) {
+        let at = self.find_present(record.key());
+        let (slot, is_record) = (self.slot(at), |it: &Record| it.ptr_eq(record));
+        if is_record(slot.newest()) {
+            return (at, slot.older().map_or(0, KeyHistory::len));
+        }
+        let older = slot.older().expect("the tree and the history agree");
+        // Garbage collection asks for one of the oldest versions. This finds it without a read.
+        let before = older
+            .iter_from(0)
+            .take(2)
+            .position(is_record)
+            .unwrap_or_else(|| older.partition_point(|it| it.position() < record.position()));
+        assert!(older.get(before).is_some_and(is_record), "the tree and the history agree");
+        (at, before)
+    }
+
+    /// Removes the versions before a record, and with `is_discarded` that tombstone too.
     ///
     /// Removes the slot if no version is left.
     pub(super) fn compact(
         &mut self,
-        slot_index: usize,
-        upto: Revision,
-        at: Revision,
+        record: &Record,
+        is_discarded: bool,
         dropped: &mut Vec<Record>,
     ) {
-        let slot = self.slots[slot_index].as_ref().expect("the slot is used");
-        let is_discarded = |record: &Record| record.is_tombstone() && record.main() < at;
-        let newest_is_old = slot.tag.main() <= upto.get();
-        if let Some(older) = self.older.get(slot_index) {
-            let old = older.partition_point(|record| record.main() <= upto);
-            let last = old.checked_sub(1).and_then(|last| older.get(last));
-            let superseded = match last {
-                _ if newest_is_old => old,
-                Some(last) if !is_discarded(last) => old - 1,
-                _ => old,
-            };
-            self.older.drain_front(slot_index, superseded, dropped);
-        }
-        if newest_is_old && is_discarded(&slot.newest) {
-            dropped.push(slot.newest.clone());
+        let (at, before) = self.locate(record);
+        let is_newest = self.slot(at).newest().ptr_eq(record);
+        self.older.drain_front(at, before + usize::from(is_discarded && !is_newest), dropped);
+        if is_discarded && is_newest {
+            dropped.push(record.clone());
             // The newest version was a tombstone, so the number of live keys stays the same.
-            self.remove(slot_index);
+            self.remove(at);
         }
     }
 
-    /// Replaces `old` by its copy `new`. Returns false if `old` is not in this leaf.
-    pub(super) fn relocate(&mut self, old: &Record, new: Record) -> bool {
-        let Ok(at) = self.find(old.key()) else { return false };
-        let slot = self.slots[at].as_mut().expect("the slot is used");
-        let version = if slot.newest.ptr_eq(old) {
-            Some(&mut slot.newest)
-        } else {
-            self.older.get_mut(at).and_then(|older| {
-                let at = older.partition_point(|record| record.position() < old.position());
-                older.get_mut(at).filter(|record| record.ptr_eq(old))
-            })
-        };
-        version.map(|version| *version = new).is_some()
+    /// Replaces a record of this leaf by its copy.
+    pub(super) fn relocate(&mut self, old: &Record, new: Record) {
+        let (at, before) = self.locate(old);
+        match self.older.get_mut(at).and_then(|older| older.get_mut(before)) {
+            Some(version) => *version = new,
+            None => self.slots[at].as_mut().expect("the slot is used").newest = new,
+        }
     }
 
     /// Splits the leaf to make room for a key at `slot_index`. Returns the right part.

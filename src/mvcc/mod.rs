@@ -271,7 +271,7 @@ impl Mvcc {
 
     /// Speeds up the next writes of these keys. Pass about [`PREFETCH_KEYS`] at a time.
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        self.index.prefetch(keys, 0);
+        self.index.prefetch_newest(keys);
     }
 
     /// Returns the newest revision written, published or not.

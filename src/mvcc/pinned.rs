@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::history::PinnedRecords;
 use super::value_files::{ReadPattern, VALUE_BATCH_BYTES, ValueFiles, check_whole};
-use super::{Mvcc, Position, Record};
+use super::{Mvcc, Position, PositionList, Record};
 use crate::error::{Error, Result};
 use crate::ids::Revision;
 
@@ -65,6 +65,21 @@ impl PinnedHistory {
     /// Returns the records in a range of positions, including garbage.
     pub fn records_in(&self, range: Range<Position>) -> impl Iterator<Item = &Record> {
         self.records.iter_from(range.start).take_while(move |it| it.position() < range.end)
+    }
+
+    /// Returns the total [size](Record::size) of the records in a range, including garbage.
+    pub fn size_in(&self, range: &Range<Position>) -> u64 {
+        self.records.size_in(range)
+    }
+
+    /// Returns the positions of all records, including garbage. Reads no record.
+    pub fn positions(&self) -> PositionList {
+        self.records.positions().collect()
+    }
+
+    /// Returns the total size of the values that are large enough to be evicted.
+    pub fn large_value_bytes(&self) -> u64 {
+        self.records.large_value_bytes()
     }
 
     /// Returns the whole forms of some of the records, which must ascend. Blocks for stubs.

@@ -10,7 +10,7 @@ use std::hint::black_box;
 use smallvec::SmallVec;
 
 use super::index::KeyIndex;
-use super::record::Record;
+use super::leaf::KeyVersions;
 
 /// The number of keys to prefetch together. Their data fits into the fastest cache.
 pub const PREFETCH_KEYS: usize = 16;
@@ -18,14 +18,38 @@ pub const PREFETCH_KEYS: usize = 16;
 /// The size of a cache line on common processors.
 pub(super) const CACHE_LINE_BYTES: usize = 64;
 
+/// The number of cache lines of a record to prefetch. The processor streams the rest by itself.
+const RECORD_LINES: usize = 6;
+
 type Batch<T> = SmallVec<[T; PREFETCH_KEYS]>;
 
 impl KeyIndex {
-    /// Prefetches the newest version of each key, and up to `oldest` of its oldest versions.
+    /// Prefetches what a put reads: the newest record of each key, and its list of versions.
+    pub(super) fn prefetch_newest<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        self.prefetch(keys, |slots| {
+            let records: Batch<_> = slots.iter().map(|slot| slot.newest().as_bytes()).collect();
+            for line in (0..RECORD_LINES).map(|line| line * CACHE_LINE_BYTES) {
+                for bytes in &records {
+                    black_box(bytes.get(line.min(bytes.len() - 1)).copied());
+                }
+            }
+        });
+    }
+
+    /// Prefetches the list of the versions of each key, but no record.
+    pub(super) fn prefetch_versions<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        self.prefetch(keys, |_| ());
+    }
+
+    /// Loads the leaves and the slots of some keys into the cache, and then visits the slots.
     ///
     /// Only the writer may call this, because it locks several leaves at once. It cannot block,
     /// since no other thread locks a leaf exclusively.
-    pub(super) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, oldest: usize) {
+    fn prefetch<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k [u8]>,
+        visit: impl FnOnce(&[KeyVersions<'_>]),
+    ) {
         let keys: Batch<_> = keys.collect();
         if keys.len() < 2 {
             return;
@@ -39,19 +63,10 @@ impl KeyIndex {
         leaves.iter().for_each(|leaf| leaf.prefetch_heads());
         let slots = leaves.iter().zip(&keys).filter_map(|(leaf, key)| leaf.likely_slot(key));
         let slots: Batch<_> = slots.collect();
-        slots.iter().for_each(|slot| prefetch_record(slot.newest()));
+        visit(&slots);
         let older: Batch<_> = slots.iter().filter_map(|slot| slot.older()).collect();
         for older in &older {
             black_box(older.len());
         }
-        for older in &older {
-            older.iter_from(0).take(oldest).for_each(prefetch_record);
-        }
     }
-}
-
-/// Prefetches the header of a record and the start of its key, which may be in the next line.
-fn prefetch_record(record: &Record) {
-    let bytes = record.as_bytes();
-    black_box((bytes.first().copied(), bytes.get(CACHE_LINE_BYTES - 1).copied()));
 }

@@ -136,8 +136,8 @@ impl Default for RecordPages {
 
 impl RecordPages {
     /// Chooses the size of the next pages for copies of these records, so that they just fit.
-    pub(super) fn expect_copies_of(&mut self, records: &[Record]) {
-        let bytes: usize = records.iter().map(Record::page_bytes).sum();
+    pub(super) fn expect_copies_of<'r>(&mut self, records: impl Iterator<Item = &'r Record>) {
+        let bytes: usize = records.map(Record::page_bytes).sum();
         let pages = bytes.div_ceil(MAX_PACKED_BYTES).max(1);
         // The end of a page stays empty if the next record does not fit.
         let unused = if pages > 1 { LARGE_BYTES } else { 0 };

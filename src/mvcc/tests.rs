@@ -58,6 +58,7 @@ fn collect_all_garbage(mvcc: &mut Mvcc) {
         work: 100,
         max_pinned_revisions: 0,
         oldest_watched: None,
+        defragments: true,
     }) {}
 }
 
@@ -256,6 +257,7 @@ fn every_concurrent_read_is_one_snapshot() {
                 work: 60,
                 max_pinned_revisions: 10,
                 oldest_watched: None,
+                defragments: true,
             });
             if round % 20 == 0 {
                 let pinned = mvcc.pin_history();
@@ -419,6 +421,7 @@ fn a_pin_without_its_revision_does_not_delay_gc() {
         work: usize::MAX,
         max_pinned_revisions: 0,
         oldest_watched: None,
+        defragments: true,
     }) {}
     drop(mvcc.replace(newer));
     assert!(pin.chunk(&KeyRange::all(), None, 9).unwrap_err().is_compacted());
@@ -427,6 +430,7 @@ fn a_pin_without_its_revision_does_not_delay_gc() {
         work: usize::MAX,
         max_pinned_revisions: u64::MAX,
         oldest_watched: None,
+        defragments: true,
     }) {}
     assert_eq!(mvcc.collected(), Some(Revision::new(50)));
     // A pin whose revision still exists delays garbage collection.
@@ -437,6 +441,7 @@ fn a_pin_without_its_revision_does_not_delay_gc() {
         work: usize::MAX,
         max_pinned_revisions: u64::MAX,
         oldest_watched: None,
+        defragments: true,
     }) {}
     assert_eq!(mvcc.collected(), Some(Revision::new(50)));
     assert_eq!(pin.chunk(&KeyRange::all(), None, 9).unwrap()[0].mod_revision().get(), 50);

@@ -44,6 +44,13 @@ const NOTIFY_BUDGET: NotifyBudget = NotifyBudget { records: 1024, watchers: 64 }
 /// The name of the transport in the log, if it panics.
 const TRANSPORT: &str = "the transport";
 
+/// The thread that writes what the iterations add to the log queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LogWriter {
+    LogThread,
+    ThisThread,
+}
+
 /// The shared state of a node.
 pub(super) struct NodeShared {
     /// They change when the node founds or joins a cluster, and when it heals.
@@ -242,35 +249,38 @@ impl NodeShared {
     ///
     /// A thread calls this after it has added input to the mailbox. It does not block.
     pub(super) fn run_event_loop(&self) {
-        self.process_mailbox_and_notify(|| self.event_loop.try_lock());
-        self.log.wake_log_thread();
+        self.process_mailbox_and_notify(|| self.event_loop.try_lock(), LogWriter::LogThread);
     }
 
     /// Like [`run_event_loop`](Self::run_event_loop), for a thread that writes the log itself.
     pub(super) fn run_event_loop_for_log_io(&self) {
-        self.process_mailbox_and_notify(|| self.event_loop.try_lock());
+        self.process_mailbox_and_notify(|| self.event_loop.try_lock(), LogWriter::ThisThread);
     }
 
     /// Runs the event loop, but first waits until no other thread runs it. Only for the node
     /// thread.
     pub(super) fn run_event_loop_blocking(&self) {
-        self.process_mailbox_and_notify(|| Some(self.event_loop.lock()));
-        self.log.wake_log_thread();
+        self.process_mailbox_and_notify(|| Some(self.event_loop.lock()), LogWriter::LogThread);
     }
 
-    /// Runs the event loop and notifies watchers, but does not wake the log thread.
+    /// Runs the event loop and notifies watchers.
     fn process_mailbox_and_notify<'a>(
         &'a self,
         lock_event_loop: impl Fn() -> Option<MutexGuard<'a, Outbox>>,
+        writer: LogWriter,
     ) {
-        self.process_mailbox(lock_event_loop);
+        self.process_mailbox(lock_event_loop, writer);
         // Notify watchers after all iterations: responses to callers come first.
         if self.watch_hub.advance(self.clock.now(), NOTIFY_BUDGET, false) {
             self.node_thread.unpark();
         }
     }
 
-    fn process_mailbox<'a>(&'a self, lock_event_loop: impl Fn() -> Option<MutexGuard<'a, Outbox>>) {
+    fn process_mailbox<'a>(
+        &'a self,
+        lock_event_loop: impl Fn() -> Option<MutexGuard<'a, Outbox>>,
+        writer: LogWriter,
+    ) {
         for _ in 0..MAX_ITERATIONS {
             Mailbox::barrier();
             let Some(mut outbox) = lock_event_loop() else { return };
@@ -285,7 +295,6 @@ impl NodeShared {
                 let execute = |output| self.execute(output, &mut outbox);
                 let responses = driver.run_once(|| self.clock.now(), &self.mailbox, execute)?;
                 self.publish(&driver.core);
-                driver.assist_gc();
                 Ok(responses)
             }));
             let events = stop_event_delay();
@@ -295,6 +304,9 @@ impl NodeShared {
             let wake_at = driver.wake_at().nanos();
             self.wake_at.store(wake_at, Ordering::SeqCst);
             drop(driver);
+            if writer == LogWriter::LogThread {
+                self.log.wake_log_thread();
+            }
             outbox.call_transport();
             drop(outbox);
             drop(events);

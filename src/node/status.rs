@@ -129,7 +129,7 @@ pub struct StoreStatus {
     pub collected: Option<Revision>,
     /// The duration of the longest garbage collection step since this node was opened.
     ///
-    /// A write that arrives during a step waits for at most a quarter of a millisecond, unless all
+    /// A write that arrives during a step waits for about a quarter of a millisecond, unless all
     /// processors are busy.
     pub longest_gc_step: Duration,
     /// The number of live keys.

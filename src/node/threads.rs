@@ -208,7 +208,7 @@ impl NodeShared {
 
     /// Collects some garbage.
     ///
-    /// Other threads do this only if too much garbage has accumulated (`Driver::assist_gc`).
+    /// Other threads do this only if too much garbage has accumulated (`GarbageCollector::assist`).
     ///
     /// If garbage is left, returns when to continue. The pause lets other threads take the driver
     /// lock. It is as long as this step, or four times as long if another thread had to wait.

@@ -122,7 +122,7 @@ pub enum Output {
     LeaseLost(Arc<ManagedLease>),
     /// Write a snapshot in the background, then pass [`Input::SnapshotTaken`] or
     /// [`Input::SnapshotFailed`].
-    TakeSnapshot(StateSnapshot),
+    TakeSnapshot(Box<StateSnapshot>),
     /// Read part of a snapshot file, then pass [`Input::ChunkRead`] or [`Input::ChunkLost`].
     ReadChunk { to: NodeId, transfer: u64, index: Index, offset: u64, len: u32 },
     /// Open or create the staging file of an incoming snapshot, then pass [`Input::Staged`].

@@ -75,7 +75,8 @@ impl NodeState {
                 self.reads.push(cx, ReadWaiter::Local { request_id, deadline });
             }
             Input::Pin { request_id } => {
-                cx.respond(request_id, Response::Pinned(self.machine.mvcc().pin_history()));
+                let history = Box::new(self.machine.mvcc().pin_history());
+                cx.respond(request_id, Response::Pinned(history));
             }
             Input::Inspect { request_id } => cx.respond(request_id, Response::Done),
             Input::KeepAlive { request_id, lease, deadline } => {

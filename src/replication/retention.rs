@@ -37,7 +37,7 @@ use crate::application_code::log_event;
 use crate::ids::Revision;
 use crate::mvcc::{GcLimits, Mvcc};
 use crate::state_machine::{Command, StateMachine};
-use crate::time::Instant;
+use crate::time::{Instant, nanos};
 use crate::watch_hub::WatchHub;
 
 /// The interval between two checks, unless the retention time requires a shorter one.
@@ -50,17 +50,24 @@ pub const TIME_SAMPLES: u32 = 10;
 /// every write would need a compaction.
 const MIN_ROOM_DIVISOR: u64 = 16;
 
-/// Writes help to free garbage if the garbage takes more than the maximum size of the history
-/// divided by this. One compaction discards about a quarter of the maximum size.
-const MAX_GARBAGE_DIVISOR: u64 = 2;
+/// One compaction discards about the maximum size of the history divided by this. Writes help to
+/// free garbage if there is more than that, and reach the maximum rate at three times that size.
+const GARBAGE_DIVISOR: u64 = 4;
 
-/// The number of records that a write examines for each record that it adds, when it helps to free
+/// The most records that a write examines for each record that it adds, when it helps to free
 /// garbage. To free a record, two must be examined on average.
 const ASSIST_FACTOR: usize = 4;
 
 /// The maximum number of records to examine at a time when writes help to free garbage. This takes
 /// a few milliseconds. Only an iteration that has written a thousand records reaches the maximum.
 const MAX_ASSIST: usize = 4096;
+
+/// GC waits this long after a compaction before it defragments the memory. That copies most of the
+/// remaining records, which is wasted work if the next compaction frees many of them.
+const DEFRAGMENT_DELAY: Duration = Duration::from_secs(3);
+
+/// If compactions never pause, GC defragments for a few seconds once in this period.
+const DEFRAGMENT_PERIOD: Duration = Duration::from_secs(60);
 
 /// How much history is retained. Without a limit, all of it is retained.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -104,6 +111,8 @@ pub struct Retention {
     /// When the history was last halved.
     halved_at: Instant,
     watcher_scan: Option<WatcherScan>,
+    /// The compacted revision, and when GC first saw it.
+    last_compaction: (Option<Revision>, Instant),
     /// Whether the last event about the quota reported that the store is nearly full.
     is_nearly_full: bool,
 }
@@ -125,6 +134,7 @@ impl Retention {
             proposed: None,
             halved_at: Instant::default(),
             watcher_scan: None,
+            last_compaction: Default::default(),
             is_nearly_full: false,
         }
     }
@@ -264,7 +274,11 @@ impl Retention {
             // state does not fit, and it may be huge: one revision can delete all keys.
             Some(watched.max(oldest.next()))
         });
-        GcLimits { work, max_pinned_revisions, oldest_watched }
+        if self.last_compaction.0 != mvcc.compacted() {
+            self.last_compaction = (mvcc.compacted(), cx.now);
+        }
+        let defragments = may_defragment(cx.now, self.last_compaction.1);
+        GcLimits { work, max_pinned_revisions, oldest_watched, defragments }
     }
 
     /// Returns the revision up to which all compacted records are freed, or kept for a watcher.
@@ -275,16 +289,6 @@ impl Retention {
             scan.oldest_unread.is_some_and(|oldest_unread| Some(oldest_unread) <= next)
         };
         collected.max(self.watcher_scan.filter(is_reached).map(|scan| scan.compacted))
-    }
-
-    /// Returns the number of records that an iteration must inspect to help free garbage.
-    ///
-    /// This is 0 unless too much garbage has accumulated. Otherwise it is proportional to the
-    /// number of records that the iteration has written.
-    fn assist_work(&self, cx: &Context, mvcc: &Mvcc, written: usize) -> usize {
-        let limit = || self.max_history_bytes(cx, mvcc) / MAX_GARBAGE_DIVISOR;
-        let must_assist = written > 0 && mvcc.garbage_bytes() > limit();
-        if must_assist { (written * ASSIST_FACTOR).min(MAX_ASSIST) } else { 0 }
     }
 
     /// Returns the oldest revision, from `min_protected` on, that a watcher has not read yet.
@@ -338,24 +342,46 @@ impl<'a> GarbageCollector<'a> {
 
     /// Frees garbage and evicts values faster than writes add them, if too many have accumulated.
     ///
-    /// The event loop calls this after each iteration.
+    /// The event loop calls this before each iteration.
     pub fn assist(&mut self) {
         let written = self.machine.take_written_records();
-        let work = self.retention.assist_work(self.cx, self.machine.mvcc(), written);
+        let work = if written > 0 { self.assist_work(written).min(MAX_ASSIST) } else { 0 };
         if work > 0 {
-            self.collect(work);
+            let limits =
+                self.retention.gc_limits(self.cx, self.machine.mvcc(), self.watch_hub, work);
+            self.machine.collect_garbage(GcLimits { defragments: false, ..limits });
+            self.machine.evict(self.max_value_bytes(), work);
         }
+    }
+
+    /// Returns how many records to inspect for a number of written ones.
+    ///
+    /// The work grows with the garbage, so that many writes wait briefly instead of a few for long.
+    fn assist_work(&self, written: usize) -> usize {
+        let (mvcc, max) = (self.machine.mvcc(), written * ASSIST_FACTOR);
+        if mvcc.value_bytes() > self.max_value_bytes() {
+            return max;
+        }
+        let step = (self.retention.max_history_bytes(self.cx, mvcc) / GARBAGE_DIVISOR).max(1);
+        let excess = mvcc.garbage_bytes().saturating_sub(step).min(2 * step);
+        let work = (max as u128 * u128::from(excess)).div_ceil(2 * u128::from(step));
+        usize::try_from(work).unwrap_or(max)
+    }
+
+    fn max_value_bytes(&self) -> u64 {
         let settings = &self.cx.settings;
-        let limit = settings.value_memory_bytes.saturating_add(settings.snapshot_log_bytes / 4);
-        if written > 0 {
-            self.machine.evict(limit, (written * ASSIST_FACTOR).min(MAX_ASSIST));
-        }
+        settings.value_memory_bytes.saturating_add(settings.snapshot_log_bytes / 4)
     }
 
     /// Returns the revision up to which a physical compaction is complete on this member.
     pub fn physically_compacted(&self) -> Option<Revision> {
         self.retention.collected_or_watched(self.machine.mvcc())
     }
+}
+
+fn may_defragment(now: Instant, compacted_at: Instant) -> bool {
+    let until_next_period = nanos(DEFRAGMENT_PERIOD) - now.nanos() % nanos(DEFRAGMENT_PERIOD);
+    now.since(compacted_at) >= DEFRAGMENT_DELAY || until_next_period <= nanos(DEFRAGMENT_DELAY)
 }
 
 /// Returns the maximum size of the history: what the live data leaves of the quota.

@@ -200,8 +200,12 @@ impl WatchScriptRunner {
     fn collect_garbage(&mut self, max_pinned_revisions: u64) -> String {
         let oldest_unread =
             self.watch_hub.oldest_unread(self.mvcc.min_protected_revision(max_pinned_revisions));
-        let pace =
-            GcLimits { work: usize::MAX, max_pinned_revisions, oldest_watched: oldest_unread };
+        let pace = GcLimits {
+            work: usize::MAX,
+            max_pinned_revisions,
+            oldest_watched: oldest_unread,
+            defragments: true,
+        };
         while self.mvcc.collect_garbage(pace) {}
         let upto = self.mvcc.collected().map_or("none".to_owned(), |upto| upto.to_string());
         format!("last collected revision: {upto}\n")
@@ -275,6 +279,7 @@ impl goldenscript::Runner for WatchScriptRunner {
                         work: usize::MAX,
                         max_pinned_revisions: 0,
                         oldest_watched: None,
+                        defragments: true,
                     }) {}
                     return Ok(String::new());
                 }

@@ -252,8 +252,12 @@ impl FakeNode {
         let oldest_unread = self
             .watch_hub
             .oldest_unread(state.machine.mvcc().min_protected_revision(max_pinned_revisions));
-        let limits =
-            GcLimits { work: usize::MAX, max_pinned_revisions, oldest_watched: oldest_unread };
+        let limits = GcLimits {
+            work: usize::MAX,
+            max_pinned_revisions,
+            oldest_watched: oldest_unread,
+            defragments: true,
+        };
         while state.machine.collect_garbage(limits) {}
     }
 
@@ -361,7 +365,7 @@ impl FakeNodeState {
                 Response::Leases((revision, machine.leases().page(&filter, after)))
             }
             Lookup::Clock => Response::Clock(machine.leases().clock().now),
-            Lookup::Hash(_) => Response::Pinned(machine.mvcc().pin_history()),
+            Lookup::Hash(_) => Response::Pinned(Box::new(machine.mvcc().pin_history())),
             Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(&range)),
             other => panic!("`submit` does not accept {other:?}"),
         }

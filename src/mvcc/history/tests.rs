@@ -24,10 +24,8 @@ fn a_block_is_repacked_in_small_steps() {
     let mut next = Some(Position::default());
     while let Some(from) = next {
         let had = moved.borrow().len();
-        // Every third record is no longer in the index.
         let laid_out = history.repack(block_id, from, &mut pages, |old, _| {
             moved.borrow_mut().push(old.clone());
-            old.main().get() % 3 > 0
         });
         assert_eq!(laid_out.examined, moved.borrow().len() - had);
         assert!((1..=REPACK_RECORDS).contains(&laid_out.examined), "{laid_out:?}");
@@ -37,12 +35,40 @@ fn a_block_is_repacked_in_small_steps() {
     assert!(once && moved.borrow().len() == before.len(), "each record exactly once");
     for (old, new) in before.iter().zip(history.iter_from(Position::default())) {
         assert_eq!(old.as_bytes(), new.as_bytes());
-        assert_eq!(old.ptr_eq(new), old.main().get() % 3 == 0);
+        assert!(!old.ptr_eq(new));
     }
     assert_eq!(
-        history
-            .repack((Revision::new(1), 0), before[0].position(), &mut pages, |_, _| true)
-            .examined,
+        history.repack((Revision::new(1), 0), before[0].position(), &mut pages, |_, _| ()).examined,
         0
     );
+}
+
+/// The distance between two records of a block has 32 bits. A restore skips more revisions.
+#[test]
+fn holes_and_distant_revisions_change_no_result() {
+    let mains = (2..3_000).chain((1 << 40)..(1 << 40) + 1_500);
+    let (mut history, mut records) = (MvccHistory::default(), Vec::from_iter(mains.map(record)));
+    records.iter().for_each(|record| history.push(record.clone()));
+    for modulus in [7, 2, 3, 5, 1] {
+        for removed in records.extract_if(.., |it| it.main().get().is_multiple_of(modulus)) {
+            if let Some(block) = history.remove(&removed).sparse_block {
+                history.merge_with_neighbor(block);
+            }
+        }
+        for last in [1, 1_500, 1 << 39, (1 << 40) + 1_400].map(Revision::new) {
+            let expected = || records.iter().filter(|it| it.main() <= last);
+            let (pinned, from) = (history.pin(last), (Revision::new(700), 0));
+            assert!(pinned.positions().eq(expected().map(Record::position)));
+            let later = || expected().filter(|it| it.position() >= from);
+            assert!(pinned.iter_from(from).map(Record::position).eq(later().map(Record::position)));
+            assert_eq!(
+                pinned.size_in(&(from..END)),
+                later().map(|it| it.size() as u64).sum::<u64>()
+            );
+            let chunk = history.chunk(from, last, 1);
+            assert!(
+                chunk.records().map(Record::position).eq(later().take(1).map(Record::position))
+            );
+        }
+    }
 }

@@ -127,7 +127,7 @@ fn copies_fit_into_few_pages() {
     for (count, len, expected) in [(1, 10, 1), (200, 300, 1), (1_000, 300, 5), (64, 2_000, 2)] {
         let records = vec![record(len); count];
         let mut pages = RecordPages::default();
-        pages.expect_copies_of(&records);
+        pages.expect_copies_of(records.iter());
         let copies: Vec<_> = records.iter().map(|record| pages.copy(record)).collect();
         let changes = copies.windows(2).filter(|pair| !pair[0].0.ptr_eq(&pair[1].0)).count();
         assert_eq!(changes + 1, expected, "pages for {count} records with values of {len} bytes");

@@ -55,7 +55,12 @@ const MAX_PINNED_REVISIONS: u64 = 12;
 
 /// Returns the limits of a garbage collection step.
 fn gc_limits(work: usize) -> GcLimits {
-    GcLimits { work, max_pinned_revisions: MAX_PINNED_REVISIONS, oldest_watched: None }
+    GcLimits {
+        work,
+        max_pinned_revisions: MAX_PINNED_REVISIONS,
+        oldest_watched: None,
+        defragments: true,
+    }
 }
 
 /// A read of the store and of the model.

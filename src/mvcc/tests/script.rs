@@ -141,6 +141,7 @@ impl MvccScriptRunner {
             work,
             max_pinned_revisions,
             oldest_watched: None,
+            defragments: true,
         });
         let upto = self.mvcc.collected().map_or("none".to_owned(), |upto| upto.to_string());
         let more = if more { ", more" } else { "" };
@@ -199,6 +200,7 @@ impl goldenscript::Runner for MvccScriptRunner {
                         work: usize::MAX,
                         max_pinned_revisions: 0,
                         oldest_watched: None,
+                        defragments: true,
                     });
                 }
                 Ok(String::new())

@@ -141,7 +141,10 @@ impl TreeHarness {
         let at = self.compacted + (self.main - self.compacted) * tenths / 10;
         let touched: Vec<_> = self.versions.keys().copied().collect();
         for number in touched {
-            self.index.compact(&key(number), Revision::new(at), Revision::new(at), &mut Vec::new());
+            let at = Revision::new(at);
+            for record in self.index.versions(&key(number), (Revision::new(0), 0), at, usize::MAX) {
+                self.index.compact(&record, at, &mut Vec::new());
+            }
         }
         self.versions.retain(|_, versions| {
             let old = versions.iter().filter(|(main, _)| *main <= at).count();
@@ -279,6 +282,7 @@ fn collect_all_garbage(mvcc: &mut Mvcc) {
         work: usize::MAX,
         max_pinned_revisions: 0,
         oldest_watched: None,
+        defragments: true,
     }) {}
 }
 
@@ -394,9 +398,7 @@ fn a_copy_replaces_its_record() {
     let old: Vec<_> = pinned.records().cloned().collect();
     let mut pages = RecordPages::default();
     for old in &old {
-        let new = pages.copy(old);
-        assert!(mvcc.index.relocate(old, new.clone()), "{old:?} is in the index");
-        assert!(!mvcc.index.relocate(old, new), "{old:?} is no longer in the index");
+        mvcc.index.relocate(old, pages.copy(old));
     }
     mvcc.index.verify();
     for record in &old {
@@ -408,8 +410,6 @@ fn a_copy_replaces_its_record() {
         assert_eq!(found.as_bytes(), record.as_bytes());
         assert!(!found.ptr_eq(record));
     }
-    let nowhere = record(KEYS, 2, Some(2));
-    assert!(!mvcc.index.relocate(&nowhere, nowhere.clone()));
 }
 
 /// A leaf that is full gives keys to its neighbors before it is split.

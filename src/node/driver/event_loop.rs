@@ -108,6 +108,8 @@ impl Driver {
         mailbox: &Mailbox,
         mut execute: impl FnMut(Output) -> Result<()>,
     ) -> Result<Responses> {
+        // This is for the writes of the previous iteration, whose responses have not waited for it.
+        self.core.garbage_collector().assist();
         mailbox.take_all(&mut self.batch);
         // Read the clock after taking the input: `now` must not be earlier than any input (see
         // `NodeCore::handle`).
@@ -196,13 +198,6 @@ impl Driver {
         // Return true if GC has progressed while compactions wait for it: the next iteration can
         // respond to them.
         has_more || (!self.pending_compactions.is_empty() && gc.physically_compacted() != before)
-    }
-
-    /// Frees garbage if writes create it faster than the node frees it in its idle time.
-    ///
-    /// Must be called after every iteration.
-    pub fn assist_gc(&mut self) {
-        self.core.garbage_collector().assist();
     }
 
     /// Takes out all unanswered requests and all managed leases of a node that shuts down.

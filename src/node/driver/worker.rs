@@ -79,7 +79,7 @@ impl SnapshotWorker {
         should_stop: impl Fn() -> bool,
     ) -> Result<Option<Input>> {
         match job {
-            Output::TakeSnapshot(snapshot) => Ok(self.take_snapshot(snapshot, &should_stop)),
+            Output::TakeSnapshot(snapshot) => Ok(self.take_snapshot(*snapshot, &should_stop)),
             Output::ReadChunk { to, transfer, index, offset, len } => {
                 Ok(Some(match self.snapshots.read_at(index, offset, len as usize) {
                     Ok(bytes) => Input::ChunkRead { to, transfer, offset, bytes },

@@ -110,3 +110,11 @@ fn a_failed_attempt_is_made_again() {
         "the attempt succeeded"
     );
 }
+
+#[test]
+fn frequent_compactions_delay_defragmentation_but_do_not_prevent_it() {
+    let at = |seconds| Instant::default().after(Duration::from_secs(seconds));
+    assert!(super::may_defragment(at(13), at(10)));
+    let seconds = (1..120).filter(|&second| super::may_defragment(at(second), at(second - 1)));
+    assert_eq!(Vec::from_iter(seconds), [57, 58, 59, 117, 118, 119]);
+}

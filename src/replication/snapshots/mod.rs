@@ -181,7 +181,7 @@ impl Snapshots {
             });
             (self.started_at, self.is_cleanup_due) = (cx.now, false);
             self.collected = machine.mvcc().collected();
-            cx.push(Output::TakeSnapshot(machine.snapshot()));
+            cx.push(Output::TakeSnapshot(Box::new(machine.snapshot())));
         }
     }
 

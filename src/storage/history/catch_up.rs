@@ -65,7 +65,7 @@ impl CatchUp {
         wanted.seek(base_end);
         let saved = base.and_then(PinnedHistory::files).map(|it| &HistoryFiles::of(&**it).files);
         let appended = base.map(|base| save::append(dir, base, &|| Ok(()))).transpose()?;
-        let own = base.into_iter().flat_map(PinnedHistory::all_records).map(Record::position);
+        let own = base.map(PinnedHistory::positions).unwrap_or_default();
         Ok(Self {
             sender_bytes: 0,
             own_bytes: base.and_then(PinnedHistory::files).map(|files| files.record_bytes()),
@@ -74,7 +74,7 @@ impl CatchUp {
             list,
             wanted,
             next: base_end,
-            own: (own.collect(), base_end),
+            own: (own, base_end),
             lost: Vec::new(),
             files: saved.into_iter().chain(&appended).flatten().cloned().collect(),
             writer: HistoryWriter::new(dir),

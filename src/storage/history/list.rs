@@ -8,7 +8,7 @@ use crate::codec::{ByteReader, Encode, decode_all, impl_encode};
 use crate::entry::Section;
 use crate::error::{Error, Result};
 use crate::ids::Revision;
-use crate::mvcc::{PinnedHistory, PositionList, Record, ValueFiles};
+use crate::mvcc::{PinnedHistory, PositionList, ValueFiles};
 
 /// The kind of the sections with the files, which come first, and of those with the records.
 const FILES_KIND: u8 = 2;
@@ -32,9 +32,7 @@ impl_encode!(struct RecordList { positions, collected, live_hash, value_bytes })
 
 /// Returns the first sections of the snapshot of `history`, whose records are all in `files`.
 pub fn list_sections(files: &dyn ValueFiles, history: &PinnedHistory) -> Vec<Section> {
-    let mut value_bytes = 0;
-    let count = |record: &&Record| value_bytes += record.large_value_bytes() as u64;
-    let positions = history.all_records().inspect(count).map(Record::position).collect();
+    let (positions, value_bytes) = (history.positions(), history.large_value_bytes());
     let (collected, live_hash) = (history.collected(), history.live_hash());
     let entries: Vec<_> =
         HistoryFiles::of(files).files.iter().map(|file| file.entry.clone()).collect();

@@ -113,7 +113,7 @@ pub(super) fn write_records(
 fn old_files(history: &PinnedHistory) -> Vec<OldFile> {
     let Some(files) = history.files() else { return Vec::new() };
     let old = HistoryFiles::of(&**files).ranges().map(|(file, positions)| {
-        let live_bytes = history.records_in(positions.clone()).map(|it| it.size() as u64).sum();
+        let live_bytes = history.size_in(&positions);
         // A damaged block may be the only copy of a value, so its file stays until that is freed.
         let mut damaged = file.damaged_positions().into_iter();
         let is_readable = damaged.all(|range| !history.records_in(range).any(Record::is_stub));

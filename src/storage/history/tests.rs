@@ -81,7 +81,8 @@ impl SavedStore {
     /// Compacts at the current revision, and runs up to `steps` small steps of GC.
     fn compact(&mut self, steps: usize) {
         drop(self.mvcc.compact(self.mvcc.revision()));
-        let limits = GcLimits { work: 3, max_pinned_revisions: 0, oldest_watched: None };
+        let limits =
+            GcLimits { work: 3, max_pinned_revisions: 0, oldest_watched: None, defragments: true };
         (0..steps).take_while(|_| self.mvcc.collect_garbage(limits)).for_each(drop);
     }
 
@@ -196,7 +197,12 @@ proptest! {
         let mut catch_up = follower.start_catch_up(&leader, earlier);
         leader.serve(&mut catch_up, usize::MAX);
         leader.disk.lose();
-        let limits = GcLimits { work: 100, max_pinned_revisions: 0, oldest_watched: None };
+        let limits = GcLimits {
+            work: 100,
+            max_pinned_revisions: 0,
+            oldest_watched: None,
+            defragments: true,
+        };
         for mut mvcc in [restore(&leader.disk, budget).unwrap(), catch_up.finish(budget).unwrap()] {
             prop_assert_eq!(contents(&mvcc).unwrap(), contents(&model.mvcc).unwrap());
             prop_assert_eq!(mvcc.live_hash(), model.mvcc.live_hash());

@@ -248,7 +248,6 @@ impl World {
         let Some(running) = self.nodes.get_mut(position).and_then(SimNode::running_mut) else {
             return;
         };
-        running.driver.assist_gc();
         let core = &running.driver.core;
         let has_unapplied = core.has_unapplied() && !core.inspector().is_entry_waiting();
         let has_more_garbage = running.driver.collect_garbage(GC_STEP_RECORDS);

@@ -118,7 +118,6 @@ impl SingleMember {
             Ok(())
         };
         let responses = driver.run_once(clock, mailbox, execute).unwrap();
-        driver.assist_gc();
         responses.send(mailbox);
         written.drain(..).for_each(|ticket| mailbox.push_report(Input::Persisted(ticket)));
     }

@@ -379,7 +379,7 @@ fn check_keys(model: &Model, at: Revision, kvs: &[KeyValue]) {
 
 /// Returns the limits of a GC step that examines `work` records.
 fn gc_limits(work: usize) -> GcLimits {
-    GcLimits { work, max_pinned_revisions: MAX_PINNED, oldest_watched: None }
+    GcLimits { work, max_pinned_revisions: MAX_PINNED, oldest_watched: None, defragments: true }
 }
 
 fn restored(machine: &StateMachine) -> StateMachine {

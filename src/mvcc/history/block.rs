@@ -1,0 +1,185 @@
+//! A block of the history: consecutive records, with their positions and their total sizes.
+//!
+//! The records of a block are spread over many pages, and reading one misses the processor's cache.
+//! So a search uses only the array of positions, and a snapshot only that array and the totals.
+
+use std::ops::Range;
+
+use crate::ids::Revision;
+use crate::mvcc::record::{Position, Record};
+
+/// See the module documentation.
+#[derive(Clone, Default)]
+pub(in crate::mvcc) struct HistoryBlock {
+    /// The main revision to which `positions` are relative.
+    base: u64,
+    /// For each slot, ascending: the distance from `base` and the sub-revision, in 32 bits each.
+    positions: Vec<u64>,
+    /// A removed record leaves a hole, so that the others do not move. At most half are holes.
+    slots: Vec<Option<Record>>,
+    totals: BlockTotals,
+    /// The bytes in shared pages of the records that were removed since the block was last packed.
+    pub(super) gaps: usize,
+}
+
+/// Sums over the records of a block.
+#[derive(Clone, Copy, Default)]
+pub(super) struct BlockTotals {
+    pub(super) records: usize,
+    /// See the methods of [`Record`] with these names.
+    pub(super) size: u64,
+    pub(super) large_value_bytes: u64,
+    pub(super) page_bytes: usize,
+}
+
+impl BlockTotals {
+    fn add(&mut self, record: &Record) {
+        self.records += 1;
+        self.size += record.size() as u64;
+        self.large_value_bytes += record.large_value_bytes() as u64;
+        self.page_bytes += record.page_bytes();
+    }
+
+    fn subtract(&mut self, record: &Record) {
+        self.records -= 1;
+        self.size -= record.size() as u64;
+        self.large_value_bytes -= record.large_value_bytes() as u64;
+        self.page_bytes -= record.page_bytes();
+    }
+}
+
+impl HistoryBlock {
+    pub(super) fn with_capacity(records: usize) -> Self {
+        let (positions, slots) = (Vec::with_capacity(records), Vec::with_capacity(records));
+        Self { positions, slots, ..Self::default() }
+    }
+
+    pub(super) fn totals(&self) -> BlockTotals {
+        self.totals
+    }
+
+    pub(super) fn slots(&self) -> &[Option<Record>] {
+        &self.slots
+    }
+
+    /// Returns the position of a slot, even if that is a hole.
+    pub(super) fn position(&self, slot: usize) -> Option<Position> {
+        self.positions.get(slot).map(|packed| self.unpack(*packed))
+    }
+
+    pub(super) fn last_position(&self) -> Option<Position> {
+        self.positions.last().map(|packed| self.unpack(*packed))
+    }
+
+    /// Returns the positions of the records.
+    pub(super) fn positions(&self) -> impl Iterator<Item = Position> {
+        let used = self.positions.iter().zip(&self.slots).filter(|(_, slot)| slot.is_some());
+        used.map(|(packed, _)| self.unpack(*packed))
+    }
+
+    fn unpack(&self, packed: u64) -> Position {
+        let sub = u32::try_from(packed & u64::from(u32::MAX)).expect("the mask has 32 bits");
+        (Revision::new(self.base + (packed >> 32)), sub)
+    }
+
+    /// Returns `None` if the position is before `base`, or too far after it.
+    fn pack(&self, (main, sub): Position) -> Option<u64> {
+        let distance = u32::try_from(main.get().checked_sub(self.base)?).ok()?;
+        Some(u64::from(distance) << 32 | u64::from(sub))
+    }
+
+    /// Returns whether a later position is near enough for this block.
+    pub(super) fn reaches(&self, position: Position) -> bool {
+        self.slots.is_empty() || self.pack(position).is_some()
+    }
+
+    /// Returns the first slot at or after a position.
+    pub(super) fn slot_from(&self, first: Position) -> usize {
+        match self.pack(first) {
+            Some(first) => self.positions.partition_point(|packed| *packed < first),
+            None if first.0.get() < self.base => 0,
+            None => self.slots.len(),
+        }
+    }
+
+    /// Returns the records from a position on.
+    pub(super) fn iter_from(&self, first: Position) -> impl DoubleEndedIterator<Item = &Record> {
+        self.slots[self.slot_from(first)..].iter().flatten()
+    }
+
+    /// Returns the total size of the records in a range.
+    pub(super) fn size_in(&self, range: &Range<Position>) -> u64 {
+        match &self.slots[self.slot_from(range.start)..self.slot_from(range.end)] {
+            slots if slots.len() == self.slots.len() => self.totals.size,
+            slots => slots.iter().flatten().map(|record| record.size() as u64).sum(),
+        }
+    }
+
+    /// Adds a record after all others. The block must [reach](Self::reaches) its position.
+    pub(super) fn push(&mut self, position: Position, record: Record) {
+        debug_assert!(self.last_position() < Some(position), "the positions ascend");
+        if self.slots.is_empty() {
+            self.base = position.0.get();
+        }
+        self.positions.push(self.pack(position).expect("the block reaches the position"));
+        self.totals.add(&record);
+        self.slots.push(Some(record));
+    }
+
+    /// Moves the records of the next block to this one, which must reach them.
+    pub(super) fn append(&mut self, mut next: Self) {
+        let room = next.totals.records;
+        next.close_holes();
+        self.close_holes();
+        self.slots.reserve_exact(room);
+        self.positions.reserve_exact(room);
+        for position in next.positions() {
+            self.positions.push(self.pack(position).expect("the block reaches the position"));
+        }
+        self.slots.append(&mut next.slots);
+        self.totals.records += next.totals.records;
+        self.totals.size += next.totals.size;
+        self.totals.large_value_bytes += next.totals.large_value_bytes;
+        self.totals.page_bytes += next.totals.page_bytes;
+        self.gaps += next.gaps;
+    }
+
+    /// Removes a record, which must be in the block.
+    pub(super) fn remove(&mut self, position: Position, record: &Record) {
+        let slot = self.slot_from(position);
+        let removed = self.slots.get_mut(slot).and_then(Option::take);
+        assert!(removed.is_some_and(|it| it.ptr_eq(record)), "the tree and the history agree");
+        self.totals.subtract(record);
+        self.gaps += record.page_bytes();
+        if self.totals.records * 2 <= self.slots.len() {
+            self.close_holes();
+        }
+    }
+
+    /// Removes the records from a position on.
+    pub(super) fn truncate(&mut self, first: Position) {
+        let len = self.slot_from(first);
+        self.positions.truncate(len);
+        self.slots.drain(len..).flatten().for_each(|record| self.totals.subtract(&record));
+    }
+
+    pub(super) fn close_holes(&mut self) {
+        let mut slots = self.slots.iter();
+        self.positions.retain(|_| slots.next().is_some_and(Option::is_some));
+        self.slots.retain(Option::is_some);
+        self.positions.shrink_to_fit();
+        self.slots.shrink_to_fit();
+    }
+
+    /// Replaces the record in a slot by a copy, which can have the other form.
+    pub(super) fn replace(&mut self, slot: usize, new: Record) {
+        let record = self.slots[slot].as_mut().expect("the slot is not a hole");
+        self.totals.page_bytes = self.totals.page_bytes + new.page_bytes() - record.page_bytes();
+        *record = new;
+    }
+
+    /// Returns whether there are gaps, and they take at least `1 / divisor` of the space.
+    pub(super) fn has_gaps(&self, divisor: usize) -> bool {
+        self.gaps > 0 && self.gaps * divisor >= self.totals.page_bytes + self.gaps
+    }
+}

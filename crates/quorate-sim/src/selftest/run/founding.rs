@@ -122,8 +122,7 @@ impl Founding {
 pub(super) fn wait_for_members(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
     let bound = settings.election * MEMBER_CHANGE_ELECTIONS;
     if !cluster.run_until(bound, |it| !it.shared.world.lock().is_founding)? {
-        let state =
-            |node: &SimNode| node.core().map(|it| it.status()).map(|it| (it.state, it.obstacle));
+        let state = |node: &SimNode| Some(node.core()?.status()).map(|it| (it.state, it.obstacle));
         let states = Vec::from_iter(cluster.shared.world.lock().nodes.iter().map(state));
         cluster.fail(format!(
             "invariant 17: the founding is incomplete {bound:?} after the faults: {states:?}"

@@ -377,7 +377,7 @@ impl<'a> SearchHandler<'a> {
     /// Accepts that this member must end, if a node proves it with the newest known secret.
     fn proved_end(&self, proofs: &[u64]) -> Option<SearchOutcome> {
         let is_in_doubt = self.stage.is_member() && !self.cx.has_contact();
-        // Such a member has nothing to lose. Whether it gets a place again is up to the leader.
+        // A member without a secret cannot check a proof, but it also has no data to lose.
         if is_in_doubt && self.knows_nothing() && !proofs.is_empty() {
             return Some(SearchOutcome::End(ReplicaEnd::Removed { may_return: true }));
         }

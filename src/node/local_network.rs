@@ -147,7 +147,7 @@ struct RouteTable {
     /// All links by sender and receiver. They are never removed, so a node that is opened again
     /// keeps its links.
     links: VecMap<(NodeId, NodeId), LocalLink>,
-    /// When each node ended that was reachable then, and is not open again.
+    /// When each closed node has ended. Nodes that were unreachable then are left out.
     ended_at: VecMap<NodeId, std::time::Instant>,
     /// The size of all delayed envelopes. It never exceeds [`MAX_DELAYED_BYTES`].
     delayed_bytes: usize,

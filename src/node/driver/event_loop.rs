@@ -108,7 +108,7 @@ impl Driver {
         mailbox: &Mailbox,
         mut execute: impl FnMut(Output) -> Result<()>,
     ) -> Result<Responses> {
-        // This is for the writes of the previous iteration, whose responses have not waited for it.
+        // Collect for the writes of the previous iteration here, after its responses were sent.
         self.core.garbage_collector().assist();
         mailbox.take_all(&mut self.batch);
         // Read the clock after taking the input: `now` must not be earlier than any input (see

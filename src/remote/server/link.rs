@@ -481,7 +481,7 @@ impl LinkEnd for MemberLink {
         let timeout = self.limits.election_timeout;
         let is_overdue = self.client.store.now().since(self.ponged_at) >= timeout;
         let may_have_left = if is_overdue {
-            // A client that has sent no ping was stalled itself, as often before it is killed.
+            // Without a ping, the client was stalled, not this member. That often precedes a kill.
             self.ping.is_some() || self.stream.unread_bytes() > 0
         } else {
             self.was_silent || !self.is_current_within(timeout)

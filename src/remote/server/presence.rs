@@ -12,7 +12,7 @@ use crate::backend::Request;
 use crate::remote::frame::LinkIdentity;
 use crate::state_machine::{Command, LeaseProcess};
 
-/// A client can return for an election timeout divided by this.
+/// The grace in which a client can return is the election timeout divided by this.
 const GRACE_DIVISOR: u32 = 3;
 
 /// What one link has reported about its client.
@@ -21,7 +21,7 @@ pub(super) struct LinkPresence {
     store: Store,
     name: Bytes,
     identity: LinkIdentity,
-    /// Whether the connection must be reported, or again.
+    /// Whether the connection must be reported, for the first time or again.
     is_unreported: bool,
     report: Option<PendingResponse>,
 }

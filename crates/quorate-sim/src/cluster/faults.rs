@@ -72,7 +72,7 @@ impl Cluster {
     /// Lets the transport of `witness` [report](quorate::Inbox::report_gone) that a member is gone.
     ///
     /// The connection ends now, and the report arrives after `delay`. If the member is running, the
-    /// report is false, as behind a firewall that rejects connections.
+    /// report is false. A firewall that rejects connections causes such reports.
     pub fn report_gone(&self, member: &str, witness: &str, delay: Duration) -> Result<()> {
         let (position, witness) = (self.position(member)?, self.position(witness)?);
         self.shared.world.lock().report_gone(position, witness, delay);

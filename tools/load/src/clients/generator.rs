@@ -195,7 +195,7 @@ impl<C: LoadClient> ClientTask<C> {
         let mut session = client.session(SHORTEST_ETCD_TTL).await?;
         while client.with_lock(&session, hold).await.is_err() {
             sleep(RETRY_PAUSE).await;
-            // A second session would wait forever behind the place of the first one in the queue.
+            // The first session may still be in the queue, and a second one would wait behind it.
             if let Ok(false) = client.is_alive(&session).await {
                 session = client.session(SHORTEST_ETCD_TTL).await?;
             }

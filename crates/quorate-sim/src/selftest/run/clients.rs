@@ -57,7 +57,7 @@ pub(super) fn check_recovery(
     clients.try_for_each(|client| check_serves(recorder, &client.name, &client.store, deadline))
 }
 
-/// Returns whether a call has failed like that of a forgotten client that has moved meanwhile.
+/// Returns whether the cluster may have forgotten a client while that was repeating this call.
 pub(super) fn may_be_forgotten(
     caller: &CheckedCaller,
     name: &str,

@@ -58,7 +58,7 @@ impl EntryPages {
     pub const LARGE_BYTES: usize = 4 << 10;
 
     /// Copies the data into a page. Returns `None` if it is empty or large.
-    pub fn copy(&mut self, data: &[u8]) -> Option<Bytes> {
+    pub fn copy(&mut self, data: &[u8]) -> Option<BytesMut> {
         if data.is_empty() || data.len() >= Self::LARGE_BYTES {
             return None;
         }
@@ -66,7 +66,14 @@ impl EntryPages {
             self.free = BytesMut::with_capacity(Self::PAGE_BYTES);
         }
         self.free.extend_from_slice(data);
-        Some(self.free.split().freeze())
+        Some(self.free.split())
+    }
+
+    /// Moves data that may be in a page to an allocation of its own.
+    pub fn detach(data: &mut BytesMut) {
+        if data.len() < Self::LARGE_BYTES {
+            *data = BytesMut::from(&data[..]);
+        }
     }
 }
 

@@ -29,7 +29,6 @@ use bytes::{Bytes, BytesMut};
 use super::duration_histogram::DurationHistogram;
 use super::{AgentContext, AgentEvent, LeaseWrite, RequestId};
 use crate::backend::Response;
-use crate::entry::EntryPages;
 use crate::error::{Error, ErrorKind};
 use crate::state_machine::{Command, CommandResponse, MAX_WINDOW, decode_command, set_header};
 use crate::time::Instant;
@@ -94,10 +93,6 @@ pub struct PendingWrites {
     base: u64,
     /// `None` for writes that have ended. The first slot is always pending.
     window: VecDeque<Option<PendingWrite>>,
-    /// The memory of small payloads. The buffer of a caller is freed at once, while it is still in
-    /// the processor's cache, and usually by the thread that has allocated it. A page has the
-    /// payloads of consecutive slots, so [`MAX_WINDOW`] also limits the pages that stay in use.
-    pages: EntryPages,
     /// All writes before this position in `window` were sent on the current route.
     next_unsent: usize,
     /// The positions in `window` of the last batch. Writes between them may have been sent before.
@@ -116,11 +111,9 @@ impl PendingWrites {
         Self {
             base: 1,
             window: VecDeque::new(),
-            pages: EntryPages::default(),
             next_unsent: 0,
             last_batch: Vec::new(),
             has_postponed: false,
-
             failed: 0,
             #[cfg(feature = "metrics")]
             durations: DurationHistogram::default(),
@@ -166,11 +159,9 @@ impl PendingWrites {
         cx.add_deadline(deadline);
         let (sequence, watermark) = (self.next_sequence(), self.base);
         set_header(&mut payload, cx.format(), &cx.origin(sequence, watermark));
-        // A single write is not worth a page.
-        let copy = if self.window.is_empty() { None } else { self.pages.copy(&payload) };
         self.window.push_back(Some(PendingWrite {
             owner,
-            payload: copy.unwrap_or_else(|| payload.freeze()),
+            payload: payload.freeze(),
             deadline,
             sent: None,
             attempts: 0,
@@ -453,9 +444,6 @@ impl PendingWrites {
             self.window.pop_front();
             self.base += 1;
             self.next_unsent = self.next_unsent.saturating_sub(1);
-        }
-        if self.window.is_empty() {
-            self.pages = EntryPages::default();
         }
         assert!(self.next_unsent <= self.window.len(), "the sent writes are in the window");
     }

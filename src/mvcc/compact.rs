@@ -21,9 +21,9 @@
 //! compacted revision fail. Backups and hashes leave out the records that are still to be
 //! freed (`pinned.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
-use super::history::{REPACK_RECORDS, RepackStep};
+use super::prefetch::Batch;
 use super::record::{Position, Record};
 use super::{Mvcc, PREFETCH_KEYS, Revision};
 use crate::error::{Error, Result};
@@ -31,6 +31,10 @@ use crate::ids::COUNTER_LIMIT;
 
 /// Copying a block that a state snapshot still uses costs as much as examining this many records.
 const BLOCK_COPY_WORK: usize = 32;
+
+/// While there is garbage, this many blocks can wait to be repacked. They lose more records
+/// meanwhile, so fewer are copied. A block has pages of at most 2 MiB.
+const MAX_WAITING_BLOCKS: usize = 48;
 
 /// The limits of a GC step.
 #[derive(Clone, Copy, Debug)]
@@ -57,14 +61,12 @@ pub(super) struct GcProgress {
     goal: Option<Revision>,
     /// GC has freed all records before this position that a compaction at `goal` discards.
     next: Position,
-    /// Blocks of the history to repack, because at least half of their pages is unused.
-    ///
-    /// Maps the id of each block to the position at which repacking continues.
-    sparse_blocks: BTreeMap<Position, Position>,
+    /// The ids of the blocks to repack, in this order. A block can be gone by its turn.
+    sparse_blocks: VecDeque<Position>,
+    /// Where repacking continues in the first of these blocks.
+    next_repacked: Position,
     /// Where the search for fragmented blocks continues, or `None` if no search is running.
     next_fragmented: Option<Position>,
-    /// The id of the fragmented block that is being repacked, and the position to continue at.
-    repacking: Option<(Position, Position)>,
 }
 
 impl GcProgress {
@@ -149,7 +151,8 @@ impl Mvcc {
     /// Runs one GC step. Returns whether there is more garbage that can be freed now.
     pub fn collect_garbage(&mut self, limits: GcLimits) -> bool {
         let Some(compacted) = self.compacted() else { return false };
-        let mut left = self.repack_sparse_blocks(limits.work);
+        let waiting = if self.gc.has_reached_goal() { 0 } else { MAX_WAITING_BLOCKS };
+        let mut left = self.repack_sparse_blocks(limits.work, waiting);
         if left == 0 {
             return true;
         }
@@ -171,9 +174,8 @@ impl Mvcc {
         for batch in candidates.chunks(PREFETCH_KEYS) {
             // A first version supersedes at most a tombstone, and a tombstone before the goal was
             // removed when GC reached it.
-            let superseding = || batch.iter().filter(|it| it.version() != 1 || it.main() == goal);
-            self.index.prefetch_versions(superseding().map(Record::key));
-            superseding().for_each(|record| self.index.compact(record, goal, &mut dropped));
+            let superseding = batch.iter().filter(|it| it.version() != 1 || it.main() == goal);
+            self.index.compact(&superseding.collect::<Batch<_>>(), goal, &mut dropped);
             left = left.saturating_sub(batch.len() + self.remove_from_history(&mut dropped));
             self.gc.next = batch[batch.len() - 1].next_position();
             if left == 0 {
@@ -188,18 +190,20 @@ impl Mvcc {
         !self.gc.sparse_blocks.is_empty() || (defragments && self.repack_fragmented_blocks(left))
     }
 
-    /// Repacks blocks that use at most half of their pages, a few records at a time.
+    /// Repacks the queued blocks a few records at a time, until only `waiting` blocks are left.
     ///
     /// Returns the part of `work` that is left.
-    fn repack_sparse_blocks(&mut self, work: usize) -> usize {
-        let mut left = work;
-        while left > 0 {
-            let Some((block, from)) = self.gc.sparse_blocks.pop_first() else { break };
-            let step = self.repack_block(block, from);
-            left = left.saturating_sub(step.examined.max(1));
-            match step.next {
-                Some(next) => drop(self.gc.sparse_blocks.insert(block, next)),
-                None => drop(self.index.history.write().merge_with_neighbor(block)),
+    fn repack_sparse_blocks(&mut self, work: usize, waiting: usize) -> usize {
+        let (gc, mut left) = (&mut self.gc, work);
+        while left > 0 && gc.sparse_blocks.len() > waiting {
+            let (block, pages) = (gc.sparse_blocks[0], &mut self.packed_pages);
+            let step = self.index.history.write().repack(block, gc.next_repacked, pages);
+            self.index.relocate(&step.moved);
+            left = left.saturating_sub(step.moved.len().max(1));
+            gc.next_repacked = step.next.unwrap_or_default();
+            if step.next.is_none() {
+                gc.sparse_blocks.pop_front();
+                self.index.history.write().merge_with_neighbor(block);
             }
         }
         left
@@ -212,46 +216,31 @@ impl Mvcc {
     /// Returns whether there are more blocks to examine.
     fn repack_fragmented_blocks(&mut self, work: usize) -> bool {
         let mut left = work;
-        while left > 0 {
-            if let Some((block, from)) = self.gc.repacking.take() {
-                let step = self.repack_block(block, from);
-                left = left.saturating_sub(step.examined.max(1));
-                self.gc.repacking = step.next.map(|next| (block, next));
-            } else if let Some(from) = self.gc.next_fragmented {
-                let scan = self.index.history.read().find_fragmented(from, left);
-                left = left.saturating_sub(scan.examined);
-                self.gc.next_fragmented = scan.next;
-                self.gc.repacking = scan.found.map(|block| (block, Position::default()));
-            } else {
-                return false;
-            }
+        while left > 0
+            && let Some(from) = self.gc.next_fragmented
+        {
+            let scan = self.index.history.read().find_fragmented(from, left);
+            self.gc.next_fragmented = scan.next;
+            self.gc.sparse_blocks.extend(scan.found);
+            left = self.repack_sparse_blocks(left.saturating_sub(scan.examined), 0);
         }
-        self.gc.repacking.is_some() || self.gc.next_fragmented.is_some()
-    }
-
-    fn repack_block(&mut self, block: Position, from: Position) -> RepackStep {
-        let (index, pages) = (&self.index, &mut self.packed_pages);
-        let history = index.history.read();
-        let keys = history.iter_from(from.max(block)).take(REPACK_RECORDS).map(Record::key);
-        index.prefetch_versions(keys);
-        drop(history);
-        index.history.write().repack(block, from, pages, |old, new| index.relocate(old, new))
+        !self.gc.sparse_blocks.is_empty() || self.gc.next_fragmented.is_some()
     }
 
     /// Removes the `dropped` records from the history. They are no longer in the index.
     ///
     /// Returns the cost of all copied blocks: [`BLOCK_COPY_WORK`] for each.
     fn remove_from_history(&mut self, dropped: &mut Vec<Record>) -> usize {
+        if dropped.is_empty() {
+            return 0;
+        }
         let (mut history, mut cost) = (self.index.history.write(), 0);
         history.prefetch(dropped);
         for record in dropped.drain(..) {
             let removed = history.remove(&record);
             self.index.sizes.remove(&record);
             cost += if removed.copied { BLOCK_COPY_WORK } else { 0 };
-            if let Some(block) = removed.sparse_block {
-                // If the block is being repacked already, keep the position to continue at.
-                self.gc.sparse_blocks.entry(block).or_default();
-            }
+            self.gc.sparse_blocks.extend(removed.sparse_block);
         }
         cost
     }
@@ -262,5 +251,33 @@ impl Mvcc {
     pub fn collected(&self) -> Option<Revision> {
         let (goal, (next, _)) = (self.gc.goal, self.gc.next);
         goal.map(|goal| goal.min(Revision::new(next.get().saturating_sub(1))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::LeaseId;
+
+    /// CMP-8: this holds without defragmentation, which waits for a pause in the compactions.
+    #[test]
+    fn few_sparse_blocks_wait_during_gc_and_none_after_it() {
+        let (mut mvcc, keys) = (Mvcc::new(), 120_000_u32);
+        for key in (0..keys).chain((0..keys).filter(|key| key % 16 > 6)) {
+            mvcc.begin().put(&key.to_be_bytes(), b"", LeaseId::new(0));
+        }
+        mvcc.compact(mvcc.revision()).unwrap();
+        let limits = GcLimits {
+            work: 500,
+            max_pinned_revisions: 0,
+            oldest_watched: None,
+            defragments: false,
+        };
+        let (mut most, count) = (0, |mvcc: &Mvcc| mvcc.index.history.read().count_sparse_blocks());
+        while mvcc.collect_garbage(limits) {
+            most = most.max(count(&mvcc));
+        }
+        assert!((MAX_WAITING_BLOCKS..MAX_WAITING_BLOCKS + 3).contains(&most), "{most}");
+        assert_eq!(count(&mvcc), 0);
     }
 }

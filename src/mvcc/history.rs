@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use self::block::HistoryBlock;
+use super::prefetch::Batch;
 use super::record::{Position, Record, RecordPages};
 use crate::ids::Revision;
 
@@ -39,16 +40,16 @@ const END: Position = (Revision::new(u64::MAX), 0);
 pub(super) struct RecordRemoval {
     /// Whether a block was copied, which takes much longer than the removal itself.
     pub(super) copied: bool,
-    /// The id of the block if it needs [`MvccHistory::repack`], because its records use at most
-    /// half of their pages.
+    /// The id of the block if this removal has made it sparse: its records use at most half of
+    /// their pages. The caller must then queue it for [`MvccHistory::repack`].
     pub(super) sparse_block: Option<Position>,
 }
 
 /// The result of [`MvccHistory::repack`].
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct RepackStep {
-    /// The number of records examined.
-    pub(super) examined: usize,
+    /// The old records with their copies, which must replace them in the index.
+    pub(super) moved: Vec<(Record, Record)>,
     /// The position to continue at, or `None` at the end of the block.
     pub(super) next: Option<Position>,
 }
@@ -148,11 +149,9 @@ impl MvccHistory {
         for record in records {
             black_box(record.as_bytes().first().copied());
         }
-        for position in records.iter().map(Record::position) {
-            if let Some((_, block)) = self.blocks.range(..=position).next_back() {
-                black_box(block.slots().get(block.slot_from(position)).map(Option::is_some));
-            }
-        }
+        let block_of = |position| Some((self.blocks.range(..=position).next_back()?.1, position));
+        let blocks: Batch<_> = records.iter().map(Record::position).filter_map(block_of).collect();
+        blocks.iter().for_each(|(block, position)| block.prefetch(*position));
     }
 
     /// Removes a record, which must be in the history.
@@ -162,6 +161,7 @@ impl MvccHistory {
         if self.is_in_tail(position) {
             self.tail.remove(position, record);
             let has_gaps = self.tail.gaps >= MAX_TAIL_GAP_BYTES;
+            self.tail.is_queued = has_gaps;
             let sparse_block = has_gaps.then(|| self.seal_tail()).flatten();
             return RecordRemoval { copied: false, sparse_block };
         }
@@ -176,44 +176,42 @@ impl MvccHistory {
             let copied = self.merge_with_neighbor(block_id);
             return RecordRemoval { copied: is_shared || copied, sparse_block: None };
         }
-        RecordRemoval { copied: is_shared, sparse_block: is_sparse.then_some(block_id) }
+        let is_new = is_sparse && !std::mem::replace(&mut block.is_queued, true);
+        RecordRemoval { copied: is_shared, sparse_block: is_new.then_some(block_id) }
     }
 
     /// Copies some records of a block into `pages`, starting at position `from`.
     ///
-    /// This frees the pages of the old records when no other records are left in them. `relocate`
-    /// receives an old record and its copy. It must replace the old record in the index.
+    /// This frees the pages of the old records when no other records are left in them.
     pub(super) fn repack(
         &mut self,
         block_id: Position,
         from: Position,
         pages: &mut RecordPages,
-        relocate: impl Fn(&Record, Record),
     ) -> RepackStep {
         let Some(block) = self.blocks.get_mut(&block_id) else { return RepackStep::default() };
         let block = Arc::make_mut(block);
-        let (mut slot, mut examined) = (block.slot_from(from), 0);
+        let (mut slot, mut moved) = (block.slot_from(from), Vec::with_capacity(REPACK_RECORDS));
         if slot == 0 {
             // Records of several blocks would keep each other's page in memory.
             *pages = RecordPages::default();
         }
         pages.expect_copies_of(block.iter_from(from));
-        while let Some(found) = block.slots().get(slot).filter(|_| examined < REPACK_RECORDS) {
+        block.iter_from(from).take(REPACK_RECORDS).for_each(Record::prefetch);
+        while let Some(found) = block.slots().get(slot).filter(|_| moved.len() < REPACK_RECORDS) {
             if let Some(record) = found {
                 let copy = pages.copy(record);
-                relocate(record, copy.clone());
-                block.replace(slot, copy);
-                examined += 1;
+                moved.push((block.replace(slot, copy.clone()), copy));
             }
             slot += 1;
         }
         let next =
             block.iter_from(block.position(slot).unwrap_or(END)).next().map(Record::position);
         if next.is_none() {
-            block.gaps = 0;
+            (block.gaps, block.is_queued) = (0, false);
             block.close_holes();
         }
-        RepackStep { examined, next }
+        RepackStep { moved, next }
     }
 
     /// Replaces up to `max` consecutive records in `range` by the results of `copy`.
@@ -267,6 +265,8 @@ impl MvccHistory {
         let after = self.blocks.range(block_id..).nth(1).map(|after| (own, after));
         let pair = before.into_iter().chain(after).find(|((_, left), (_, right))| {
             left.totals().records + right.totals().records <= BLOCK_RECORDS
+                // The queue would lose it, because its id ends.
+                && !right.is_queued
                 && right.last_position().is_some_and(|last| left.reaches(last))
         });
         let Some(((&left, _), (&right, _))) = pair else { return false };
@@ -274,6 +274,11 @@ impl MvccHistory {
         let left = self.blocks.get_mut(&left).expect("the id is that of a block");
         Arc::make_mut(left).append(Arc::unwrap_or_clone(right));
         true
+    }
+
+    #[cfg(test)]
+    pub(super) fn count_sparse_blocks(&self) -> usize {
+        self.blocks.values().filter(|block| block.has_gaps(2)).count()
     }
 
     /// Returns the records at or before a revision. Later changes do not affect them.
@@ -287,6 +292,7 @@ impl MvccHistory {
         if let Some(last) = blocks.last_mut().filter(|it| it.last_position() >= Some(end)) {
             Arc::make_mut(last).truncate(end);
         }
+        blocks.pop_if(|last| last.slots().is_empty());
         PinnedRecords(blocks)
     }
 }
@@ -322,23 +328,27 @@ impl PinnedRecords {
 
     /// Returns the total size of the records in a range.
     pub(super) fn size_in(&self, range: &Range<Position>) -> u64 {
-        let is_within = |block: &&HistoryBlock| block.position(0) < Some(range.end);
-        self.blocks_from(range.start).take_while(is_within).map(|it| it.size_in(range)).sum()
+        self.blocks_in(range).map(|block| block.size_in(range)).sum()
+    }
+
+    /// Returns the blocks that can have records in a range.
+    pub(super) fn part(&self, range: &Range<Position>) -> Self {
+        Self(self.blocks_in(range).cloned().collect())
     }
 
     pub(super) fn positions(&self) -> impl Iterator<Item = Position> {
         self.0.iter().flat_map(|block| block.positions())
     }
 
-    /// Returns the records from position `first` on.
-    pub(super) fn iter_from(&self, first: Position) -> impl Iterator<Item = &Record> {
-        self.blocks_from(first).flat_map(move |block| block.iter_from(first))
+    /// Returns the records in a range.
+    pub(super) fn iter_in(&self, range: Range<Position>) -> impl Iterator<Item = &Record> {
+        self.blocks_in(&range).flat_map(move |block| block.slots_in(&range).iter().flatten())
     }
 
-    fn blocks_from(&self, first: Position) -> impl Iterator<Item = &HistoryBlock> {
-        let is_before =
-            |it: &Arc<HistoryBlock>| it.last_position().is_some_and(|last| last < first);
-        self.0[self.0.partition_point(is_before)..].iter().map(Arc::as_ref)
+    fn blocks_in(&self, range: &Range<Position>) -> std::slice::Iter<'_, Arc<HistoryBlock>> {
+        let is_before = |it: &Arc<HistoryBlock>| it.last_position() < Some(range.start);
+        let later = &self.0[self.0.partition_point(is_before)..];
+        later[..later.partition_point(|it| it.position(0) < Some(range.end))].iter()
     }
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Record> {

@@ -21,6 +21,7 @@ use parking_lot::{RwLock, RwLockUpgradableReadGuard as Upgradable};
 use super::history::MvccHistory;
 use super::leaf::{KeyVersions, Leaf};
 use super::pins::RevisionPins;
+use super::prefetch::{PREFETCH_KEYS, leaves_of};
 use super::query::Order;
 use super::record::{Position, Record};
 use super::sizes::RecordSizes;
@@ -284,34 +285,41 @@ impl KeyIndex {
         self.compacted.store(stored, Ordering::Release);
     }
 
-    /// Removes the versions that a record supersedes, for a compaction at `at` or after the record.
+    /// Removes the versions that some records supersede, for a compaction at `at` or after them.
     ///
-    /// Removes the record too if it is a tombstone before `at`. Appends all of them to `dropped`.
+    /// Removes a record too if it is a tombstone before `at`. Appends all of them to `dropped`.
     /// Reads before `at` must already fail when this is called.
-    pub(super) fn compact(&self, record: &Record, at: Revision, dropped: &mut Vec<Record>) {
-        let (key, is_discarded) = (record.key(), record.is_tombstone() && record.main() < at);
-        let is_sparse = {
-            let tree = self.tree.read();
-            let mut leaf = tree.leaf_of(key).write();
+    pub(super) fn compact(&self, records: &[&Record], at: Revision, dropped: &mut Vec<Record>) {
+        let (tree, mut sparse) = (self.tree.read(), Vec::new());
+        for (record, leaf) in records.iter().zip(leaves_of(&tree, records.iter().copied())) {
+            let (key, is_discarded) = (record.key(), record.is_tombstone() && record.main() < at);
+            let mut leaf = leaf.write();
             let before = leaf.len();
             leaf.compact(record, is_discarded, dropped);
             // Retry the merge after every fourth removal: the neighbors may have no room at first.
-            leaf.len() < before && leaf.len() <= SPARSE_SLOTS && leaf.len().is_multiple_of(4)
-        };
-        if is_sparse {
-            self.tree.write().merge_sparse(key);
+            if leaf.len() < before && leaf.len() <= SPARSE_SLOTS && leaf.len().is_multiple_of(4) {
+                sparse.push(key);
+            }
         }
+        drop(tree);
+        sparse.into_iter().for_each(|key| self.tree.write().merge_sparse(key));
     }
 
-    /// Replaces `old` by its copy `new`.
-    pub(super) fn relocate(&self, old: &Record, new: Record) {
+    /// Replaces the first record of each pair by the second one, which is its copy.
+    pub(super) fn relocate(&self, moved: &[(Record, Record)]) {
         let tree = self.tree.read();
-        tree.leaf_of(old.key()).write().relocate(old, new);
+        for batch in moved.chunks(PREFETCH_KEYS) {
+            for ((old, new), leaf) in
+                batch.iter().zip(leaves_of(&tree, batch.iter().map(|it| &it.0)))
+            {
+                leaf.write().relocate(old, new.clone());
+            }
+        }
     }
 
     /// Replaces `old` in the tree by `new`, which can have the other form. Returns `new`.
     pub(super) fn replace(&self, old: &Record, new: Record) -> Record {
-        self.relocate(old, new.clone());
+        self.tree.read().leaf_of(old.key()).write().relocate(old, new.clone());
         self.sizes.change_values(new.evictable_bytes(), old.evictable_bytes());
         new
     }

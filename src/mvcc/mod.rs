@@ -157,7 +157,7 @@ pub use self::key_value::KeyValue;
 pub(crate) use self::key_value::decode_text;
 pub use self::keys::{IntoBytes, KeyRange};
 pub use self::long_read::{DeferredRange, LongRead, NeedsValues, ReadInSteps, STEP_KEYS};
-pub use self::pinned::PinnedHistory;
+pub use self::pinned::{HistoryPart, PinnedHistory};
 pub use self::pins::RevisionPin;
 pub use self::positions::{PositionCursor, PositionList};
 pub use self::prefetch::PREFETCH_KEYS;
@@ -271,7 +271,7 @@ impl Mvcc {
 
     /// Speeds up the next writes of these keys. Pass about [`PREFETCH_KEYS`] at a time.
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        self.index.prefetch_newest(keys);
+        prefetch::prefetch_newest(&self.index.tree.read(), keys);
     }
 
     /// Returns the newest revision written, published or not.

@@ -64,7 +64,12 @@ impl PinnedHistory {
 
     /// Returns the records in a range of positions, including garbage.
     pub fn records_in(&self, range: Range<Position>) -> impl Iterator<Item = &Record> {
-        self.records.iter_from(range.start).take_while(move |it| it.position() < range.end)
+        self.records.iter_in(range)
+    }
+
+    /// Returns the records in a range, without keeping all the others in memory.
+    pub fn part(&self, range: Range<Position>) -> HistoryPart {
+        HistoryPart { records: self.records.part(&range), range, files: self.files.clone() }
     }
 
     /// Returns the total [size](Record::size) of the records in a range, including garbage.
@@ -85,35 +90,9 @@ impl PinnedHistory {
     /// Returns the whole forms of some of the records, which must ascend. Blocks for stubs.
     pub fn whole<'a>(
         &'a self,
-        mut records: impl Iterator<Item = &'a Record>,
+        records: impl Iterator<Item = &'a Record>,
     ) -> impl Iterator<Item = Result<Record>> {
-        let mut batch = Vec::new().into_iter();
-        std::iter::from_fn(move || {
-            if batch.len() == 0 {
-                match self.read_batch(&mut records) {
-                    Ok(next) => batch = next.into_iter(),
-                    Err(error) => return Some(Err(error)),
-                }
-            }
-            batch.next().map(Ok)
-        })
-    }
-
-    fn read_batch<'a>(&self, records: impl Iterator<Item = &'a Record>) -> Result<Vec<Record>> {
-        let (mut batch, mut missing_bytes) = (Vec::new(), 0);
-        for record in records.take(BATCH_RECORDS) {
-            batch.push(record.clone());
-            missing_bytes += if record.is_stub() { record.value_len() } else { 0 };
-            if missing_bytes >= VALUE_BATCH_BYTES {
-                break;
-            }
-        }
-        let read = match &self.files {
-            _ if missing_bytes == 0 => Ok(()),
-            Some(files) => files.read(&mut batch, ReadPattern::Sequential),
-            None => Err(Error::corrupt("the store has no history files")),
-        };
-        read.or_else(|cause| check_whole(&batch, cause)).map(|()| batch)
+        whole(self.files.as_deref(), records)
     }
 
     /// Returns the newest revision.
@@ -168,6 +147,56 @@ impl PinnedHistory {
             Some(record.main() <= at && (!seen.insert(record.key()) || is_discarded()))
         })
     }
+}
+
+/// The records of a [`PinnedHistory`] in a range of positions, including garbage.
+pub struct HistoryPart {
+    records: PinnedRecords,
+    range: Range<Position>,
+    files: Option<Arc<dyn ValueFiles>>,
+}
+
+impl HistoryPart {
+    /// Returns the whole forms of the records. Blocks for stubs.
+    pub fn whole(&self) -> impl Iterator<Item = Result<Record>> {
+        whole(self.files.as_deref(), self.records.iter_in(self.range.clone()))
+    }
+}
+
+fn whole<'a>(
+    files: Option<&dyn ValueFiles>,
+    mut records: impl Iterator<Item = &'a Record>,
+) -> impl Iterator<Item = Result<Record>> {
+    let mut batch = Vec::new().into_iter();
+    std::iter::from_fn(move || {
+        if batch.len() == 0 {
+            match read_batch(files, &mut records) {
+                Ok(next) => batch = next.into_iter(),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        batch.next().map(Ok)
+    })
+}
+
+fn read_batch<'a>(
+    files: Option<&dyn ValueFiles>,
+    records: impl Iterator<Item = &'a Record>,
+) -> Result<Vec<Record>> {
+    let (mut batch, mut missing_bytes) = (Vec::new(), 0);
+    for record in records.take(BATCH_RECORDS) {
+        batch.push(record.clone());
+        missing_bytes += if record.is_stub() { record.value_len() } else { 0 };
+        if missing_bytes >= VALUE_BATCH_BYTES {
+            break;
+        }
+    }
+    let read = match files {
+        _ if missing_bytes == 0 => Ok(()),
+        Some(files) => files.read(&mut batch, ReadPattern::Sequential),
+        None => Err(Error::corrupt("the store has no history files")),
+    };
+    read.or_else(|cause| check_whole(&batch, cause)).map(|()| batch)
 }
 
 impl fmt::Debug for PinnedHistory {

@@ -7,10 +7,12 @@
 
 use std::hint::black_box;
 
+use parking_lot::RwLock;
 use smallvec::SmallVec;
 
-use super::index::KeyIndex;
-use super::leaf::KeyVersions;
+use super::leaf::{KeyVersions, Leaf};
+use super::record::Record;
+use super::tree::KeyTree;
 
 /// The number of keys to prefetch together. Their data fits into the fastest cache.
 pub const PREFETCH_KEYS: usize = 16;
@@ -21,52 +23,54 @@ pub(super) const CACHE_LINE_BYTES: usize = 64;
 /// The number of cache lines of a record to prefetch. The processor streams the rest by itself.
 const RECORD_LINES: usize = 6;
 
-type Batch<T> = SmallVec<[T; PREFETCH_KEYS]>;
+pub(super) type Batch<T> = SmallVec<[T; PREFETCH_KEYS]>;
 
-impl KeyIndex {
-    /// Prefetches what a put reads: the newest record of each key, and its list of versions.
-    pub(super) fn prefetch_newest<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        self.prefetch(keys, |slots| {
-            let records: Batch<_> = slots.iter().map(|slot| slot.newest().as_bytes()).collect();
-            for line in (0..RECORD_LINES).map(|line| line * CACHE_LINE_BYTES) {
-                for bytes in &records {
-                    black_box(bytes.get(line.min(bytes.len() - 1)).copied());
-                }
-            }
-        });
-    }
-
-    /// Prefetches the list of the versions of each key, but no record.
-    pub(super) fn prefetch_versions<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        self.prefetch(keys, |_| ());
-    }
-
-    /// Loads the leaves and the slots of some keys into the cache, and then visits the slots.
-    ///
-    /// Only the writer may call this, because it locks several leaves at once. It cannot block,
-    /// since no other thread locks a leaf exclusively.
-    fn prefetch<'k>(
-        &self,
-        keys: impl Iterator<Item = &'k [u8]>,
-        visit: impl FnOnce(&[KeyVersions<'_>]),
-    ) {
-        let keys: Batch<_> = keys.collect();
-        if keys.len() < 2 {
-            return;
-        }
-        let tree = self.tree.read();
-        let leaves: Batch<_> = keys.iter().map(|key| tree.leaf_of(key)).collect();
-        for leaf in &leaves {
-            black_box(leaf.is_locked());
-        }
-        let leaves: Batch<_> = leaves.iter().map(|leaf| leaf.read()).collect();
-        leaves.iter().for_each(|leaf| leaf.prefetch_heads());
-        let slots = leaves.iter().zip(&keys).filter_map(|(leaf, key)| leaf.likely_slot(key));
-        let slots: Batch<_> = slots.collect();
-        visit(&slots);
-        let older: Batch<_> = slots.iter().filter_map(|slot| slot.older()).collect();
-        for older in &older {
-            black_box(older.len());
+impl Record {
+    pub(super) fn prefetch(&self) {
+        let bytes = self.as_bytes();
+        for line in (0..RECORD_LINES).map(|line| line * CACHE_LINE_BYTES) {
+            black_box(bytes.get(line.min(bytes.len() - 1)).copied());
         }
     }
+}
+
+/// Prefetches what a put reads: the newest record of each key, and its list of versions.
+pub(super) fn prefetch_newest<'k>(tree: &KeyTree, keys: impl Iterator<Item = &'k [u8]>) {
+    let keys: Batch<_> = keys.collect();
+    if keys.len() > 1 {
+        find_leaves(tree, &keys, |slots| slots.iter().for_each(|slot| slot.newest().prefetch()));
+    }
+}
+
+/// Returns the leaf of each record, and prefetches the list of versions that has the record.
+pub(super) fn leaves_of<'t, 'r>(
+    tree: &'t KeyTree,
+    records: impl Iterator<Item = &'r Record>,
+) -> Batch<&'t RwLock<Leaf>> {
+    find_leaves(tree, &records.map(Record::key).collect::<Batch<_>>(), |_| ())
+}
+
+/// Returns the leaf of each key. Loads the slots of the keys into the cache, and visits them.
+///
+/// Only the writer may call this, because it locks several leaves at once. It cannot block, since
+/// no other thread locks a leaf exclusively.
+fn find_leaves<'t>(
+    tree: &'t KeyTree,
+    keys: &[&[u8]],
+    visit: impl FnOnce(&[KeyVersions<'_>]),
+) -> Batch<&'t RwLock<Leaf>> {
+    let leaves: Batch<_> = keys.iter().map(|key| tree.leaf_of(key)).collect();
+    for leaf in &leaves {
+        black_box(leaf.is_locked());
+    }
+    let locked: Batch<_> = leaves.iter().map(|leaf| leaf.read()).collect();
+    locked.iter().for_each(|leaf| leaf.prefetch_heads());
+    let slots = locked.iter().zip(keys).filter_map(|(leaf, key)| leaf.likely_slot(key));
+    let slots: Batch<_> = slots.collect();
+    visit(&slots);
+    let older: Batch<_> = slots.iter().filter_map(|slot| slot.older()).collect();
+    for older in &older {
+        black_box(older.len());
+    }
+    leaves
 }

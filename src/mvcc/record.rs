@@ -178,9 +178,19 @@ impl RecordPages {
     }
 }
 
+/// Decodes numbers of variable length. [`Record::checked`] rejects those that are too long.
 fn decode_numbers(bytes: &[u8]) -> impl Iterator<Item = u64> {
-    bytes.split_inclusive(|byte| byte & 0x80 == 0).map(|bytes| {
-        bytes.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f))
+    let mut bytes = bytes.iter();
+    std::iter::from_fn(move || {
+        let (mut number, mut shift) = (0, 0);
+        loop {
+            let byte = *bytes.next()?;
+            number |= u64::from(byte & 0x7f).wrapping_shl(shift);
+            if byte < 0x80 {
+                return Some(number);
+            }
+            shift += 7;
+        }
     })
 }
 
@@ -332,6 +342,7 @@ impl Record {
     }
 
     /// Returns the numbers of variable length that are not omitted.
+    #[inline]
     fn numbers(&self) -> impl Iterator<Item = u64> {
         decode_numbers(&self.as_bytes()[NUMBERS_AT..self.key_at()])
     }
@@ -343,6 +354,7 @@ impl Record {
     }
 
     /// Returns a number of variable length. Omitted numbers are 0.
+    #[inline(always)]
     fn number(&self, nth: usize) -> u64 {
         self.numbers().nth(nth).unwrap_or(0)
     }

@@ -356,7 +356,7 @@ impl Node {
     pub fn backup_to(&self, writer: impl Write + Send + 'static) -> BlockingCall<Backup> {
         let shared = Arc::clone(&self.shared);
         BlockingCall::new(move || {
-            let (snapshot, pace) = (shared.intact_snapshot()?, SnapshotPace::new(&shared));
+            let (snapshot, pace) = (shared.intact_snapshot()?, SnapshotPace::for_backup(&shared));
             let stream = || Backup::stream(writer, &snapshot, || pace.pause());
             catch_unwind(AssertUnwindSafe(stream)).unwrap_or_else(|panic| {
                 let cause = io::Error::other(panic_text(&*panic));
@@ -469,7 +469,7 @@ impl NodeShared {
         let _backup_lock = self.backup_lock.lock();
         let snapshot = self.intact_snapshot()?;
         let incarnation = self.with_core(|core| core.address().incarnation);
-        let pace = SnapshotPace::new(self);
+        let pace = SnapshotPace::for_backup(self);
         Backup::save(self.snapshots.vfs(), path, incarnation, &snapshot, || pace.pause())
     }
 

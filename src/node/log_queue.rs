@@ -380,7 +380,7 @@ pub(super) fn run_log_thread(shared: &NodeShared) {
                 shared.node_thread.unpark();
                 return Ok(());
             }
-            // Process the results on this thread, which saves waking another one.
+            // Without load, this thread processes the results, which saves waking another one.
             shared.run_event_loop();
             shared.log.housekeep(shared)
         });

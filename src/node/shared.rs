@@ -37,6 +37,12 @@ use super::value_readers::ValueReadQueue;
 /// The maximum number of event-loop iterations in one call. The node thread runs the rest.
 const MAX_ITERATIONS: usize = 16;
 
+/// With this many pending requests, other threads leave the event loop to the node thread.
+///
+/// An iteration then takes far longer than a wake-up. It would hold up the other tasks of a
+/// caller's thread, and move the index from the cache of one core to another.
+const MIN_DELEGATED_REQUESTS: u32 = 128;
+
 /// The maximum work for watchers after the event-loop iterations: some tens of microseconds. The
 /// node thread does the rest.
 const NOTIFY_BUDGET: NotifyBudget = NotifyBudget { records: 1024, watchers: 64 };
@@ -247,12 +253,16 @@ impl NodeShared {
 
     /// Runs the event loop unless another thread runs it, and wakes the log thread if it has work.
     ///
-    /// A thread calls this after it has added input to the mailbox. It does not block.
+    /// A thread calls this after it has added input to the mailbox. It does not block. With many
+    /// pending requests, it only wakes the node thread.
     pub(super) fn run_event_loop(&self) {
+        if self.mailbox.pending() >= MIN_DELEGATED_REQUESTS {
+            return self.node_thread.unpark();
+        }
         self.process_mailbox_and_notify(|| self.event_loop.try_lock(), LogWriter::LogThread);
     }
 
-    /// Like [`run_event_loop`](Self::run_event_loop), for a thread that writes the log itself.
+    /// Runs the event loop unless another thread runs it, for a thread that writes the log itself.
     pub(super) fn run_event_loop_for_log_io(&self) {
         self.process_mailbox_and_notify(|| self.event_loop.try_lock(), LogWriter::ThisThread);
     }

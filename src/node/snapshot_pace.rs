@@ -16,9 +16,13 @@ const PAUSE_FACTOR: u32 = 6;
 /// The longest pause. Closing the node waits for it.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
-/// After the log has grown by this much, there are no more pauses, so that a snapshot ends before
-/// the log and the unsaved values take much space.
-const MAX_LOG_GROWTH: u64 = 16 << 20;
+/// After the log has grown by this much, a backup no longer pauses, so that it ends before the
+/// history that it pins takes much space.
+const BACKUP_LOG_GROWTH: u64 = 16 << 20;
+
+/// After the log has grown by this much, a snapshot no longer pauses. New values cannot be evicted
+/// until it ends.
+const SNAPSHOT_LOG_GROWTH: u64 = 4 << 20;
 
 /// The pace of one snapshot.
 pub(super) struct SnapshotPace<'a> {
@@ -26,15 +30,20 @@ pub(super) struct SnapshotPace<'a> {
     /// The smallest size of the log since the snapshot began. The log shrinks when old segments are
     /// removed.
     log_bytes: Cell<u64>,
+    max_log_growth: u64,
     /// When the current section began, and how often the log had been synced by then.
     section: Cell<(Instant, u64)>,
 }
 
 impl<'a> SnapshotPace<'a> {
-    pub(super) fn new(shared: &'a NodeShared) -> Self {
+    pub(super) fn for_snapshot(shared: &'a NodeShared) -> Self {
+        Self { max_log_growth: SNAPSHOT_LOG_GROWTH, ..Self::for_backup(shared) }
+    }
+
+    pub(super) fn for_backup(shared: &'a NodeShared) -> Self {
         let log = shared.log.stats();
         let section = Cell::new((shared.clock.now(), log.syncs));
-        Self { shared, log_bytes: Cell::new(log.bytes), section }
+        Self { shared, log_bytes: Cell::new(log.bytes), max_log_growth: BACKUP_LOG_GROWTH, section }
     }
 
     /// Pauses between two sections, if the log was written during the last one.
@@ -43,7 +52,7 @@ impl<'a> SnapshotPace<'a> {
         let duration = self.shared.clock.now().since(started);
         let smallest = self.log_bytes.get().min(log.bytes);
         self.log_bytes.set(smallest);
-        let is_short = log.bytes - smallest < MAX_LOG_GROWTH;
+        let is_short = log.bytes - smallest < self.max_log_growth;
         if log.syncs > syncs && is_short && !duration.is_zero() {
             thread::park_timeout((duration * PAUSE_FACTOR).min(MAX_PAUSE));
         } else {

@@ -285,7 +285,7 @@ fn run_snapshot_thread(
             discarded = entries;
             continue;
         }
-        let pace = SnapshotPace::new(shared);
+        let pace = SnapshotPace::for_snapshot(shared);
         let pause_and_check = || {
             // Other members may wait for parts of a snapshot, which this thread reads too.
             if jobs.is_empty() {

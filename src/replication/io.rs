@@ -74,7 +74,7 @@ pub enum Input {
     FreeBytes(u64),
     /// The snapshot of a `TakeSnapshot` is durable. `oldest_retained` is the index of the oldest
     /// snapshot on disk.
-    SnapshotTaken { file: SnapshotFile, files: Arc<dyn ValueFiles>, oldest_retained: Index },
+    SnapshotTaken { file: Box<SnapshotFile>, files: Arc<dyn ValueFiles>, oldest_retained: Index },
     /// The disk could not store the snapshot of a `TakeSnapshot`, or the received snapshot with the
     /// hash `received`. The log is not affected.
     SnapshotFailed { received: Option<u64>, reason: String },
@@ -87,7 +87,7 @@ pub enum Input {
     /// The staged snapshot lacks records. These are the positions of the next ones.
     RecordsWanted { hash: u64, positions: PositionList },
     /// A staged snapshot is complete, verified and decoded. `file` is this member's form of it.
-    StageReady { hash: u64, file: SnapshotFile, machine: Box<StateMachine> },
+    StageReady { hash: u64, file: Box<SnapshotFile>, machine: Box<StateMachine> },
     /// A staged snapshot is invalid.
     StageFailed { hash: u64, reason: String },
     /// The records that a `ReadRecords` requested, or `None` if they cannot be read for now.
@@ -126,7 +126,7 @@ pub enum Output {
     /// Read part of a snapshot file, then pass [`Input::ChunkRead`] or [`Input::ChunkLost`].
     ReadChunk { to: NodeId, transfer: u64, index: Index, offset: u64, len: u32 },
     /// Open or create the staging file of an incoming snapshot, then pass [`Input::Staged`].
-    Stage(SnapshotFile),
+    Stage(Box<SnapshotFile>),
     /// Write a chunk to the staging file, then pass [`Input::Staged`].
     StageChunk { hash: u64, offset: u64, bytes: Bytes },
     /// Verify the staging file, and find the records that the history `base` lacks. Then pass
@@ -163,6 +163,9 @@ pub enum Output {
     Members(Vec<Peer>),
 }
 
+// Each request moves through both types several times, and a larger value would need `memcpy`.
+const _: () = assert!(size_of::<Input>() <= 128 && size_of::<Output>() <= 128);
+
 /// A write to the log, which must be synced in every case.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogWrite {
@@ -172,7 +175,7 @@ pub struct LogWrite {
     pub hard_state: Option<HardState>,
     /// If set, first replace the log with the staged snapshot that has this metadata. The log then
     /// continues after the snapshot.
-    pub install_snapshot: Option<SnapshotMetadata>,
+    pub install_snapshot: Option<Box<SnapshotMetadata>>,
 }
 
 /// A response that lacks values, and where they are.

@@ -370,7 +370,7 @@ impl<'a> GarbageCollector<'a> {
 
     fn max_value_bytes(&self) -> u64 {
         let settings = &self.cx.settings;
-        settings.value_memory_bytes.saturating_add(settings.snapshot_log_bytes / 4)
+        settings.value_memory_bytes.saturating_add(settings.snapshot_log_bytes / 16)
     }
 
     /// Returns the revision up to which a physical compaction is complete on this member.

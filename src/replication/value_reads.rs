@@ -18,7 +18,7 @@ use super::client_responses::ClientResponses;
 use super::context::Context;
 use super::io::{Output, RequestId, Response, ValueRead};
 use crate::agent::{AgentContext, PendingWrites, WriteOwner};
-use crate::entry::Entry;
+use crate::entry::{Entry, EntryPages};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValues, MissingValues};
 use crate::state_machine::{
@@ -272,13 +272,14 @@ impl<'a> ValueHandler<'a> {
     fn check_write(
         &mut self,
         request_id: RequestId,
-        payload: BytesMut,
+        mut payload: BytesMut,
         mut search: StubSearch,
         deadline: Instant,
     ) {
         let stubs = search.step(self.machine.mvcc());
         // Even a read of nothing lets other work run before the search continues.
         if (!stubs.is_empty() || !search.is_complete()) && self.machine.mvcc().files().is_some() {
+            EntryPages::detach(&mut payload);
             let waiter = ValueWaiter::UnloggedWrite { request_id, payload, search };
             self.add_read(waiter, Some(deadline), Response::Values(stubs));
         } else if let Err(error) =

@@ -157,6 +157,10 @@ impl StateSnapshot {
         &self.history
     }
 
+    pub fn into_history(self) -> PinnedHistory {
+        self.history
+    }
+
     /// Returns every stored version, in the order in which they were written.
     ///
     /// This blocks for the values that are not in memory, and fails if one cannot be read.

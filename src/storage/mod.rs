@@ -75,7 +75,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::vfs::Vfs;
 pub use file_header::DirFormat;
-pub use history::{CatchUp, HistoryStore, encode_records, list_sections, skip_lists};
+pub use history::{CatchUp, HistoryStore, RecordList, encode_records, skip_lists};
 pub use identity::{Identity, IdentityFile};
 pub use lock::DirLock;
 #[cfg(any(test, feature = "internals"))]

@@ -50,6 +50,20 @@ async fn join<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     running.into_iter().filter_map(|(_, output)| output).collect()
 }
 
+/// With this many pending requests, only the node thread runs the event loop.
+#[test]
+fn a_node_closes_under_the_load_of_many_futures() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config::new("a", dir.path()).found_if_all_empty(true);
+    let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
+    node.wait_ready(TIMEOUT).wait().unwrap();
+    let mut puts = Vec::from_iter((0..1_000).map(|call| node.store().put(key(call), "v")));
+    let context = &mut Context::from_waker(Waker::noop());
+    puts.retain_mut(|put| Pin::new(put).poll(context).map(Result::unwrap).is_pending());
+    node.close(TIMEOUT).wait().unwrap();
+    puts.into_iter().for_each(|put| drop(put.wait().unwrap()));
+}
+
 fn plain_threads(via: Via) {
     let (_cluster, stores) = via.open(3);
     thread::scope(|scope| {

@@ -30,16 +30,6 @@ fn apply(writes: &mut PendingWrites, cx: &AgentTestContext, sequence: u64) -> bo
 }
 
 #[test]
-fn concurrent_writes_share_a_page_that_is_freed_with_the_last_one() {
-    let (mut writes, cx) = pending_writes(3);
-    let [second, third] = [2, 3].map(|sequence| writes.get(sequence).unwrap().payload.clone());
-    assert_eq!(second.as_ptr_range().end, third.as_ptr());
-    drop(second);
-    (1..=3).for_each(|sequence| assert!(apply(&mut writes, &cx, sequence)));
-    assert!(third.is_unique(), "nothing else keeps the page in memory");
-}
-
-#[test]
 fn sends_each_write_once_to_each_leader() {
     let (mut writes, mut cx) = pending_writes(3);
     assert_eq!(next_sequences(&mut writes, &mut cx), [1, 2, 3]);

@@ -3,10 +3,18 @@
 //! The records of a block are spread over many pages, and reading one misses the processor's cache.
 //! So a search uses only the array of positions, and a snapshot only that array and the totals.
 
+use std::cmp::Ordering;
+use std::hint::black_box;
 use std::ops::Range;
 
 use crate::ids::Revision;
 use crate::mvcc::record::{Position, Record};
+
+/// The holes of a block are closed when it has this many slots for each record.
+const MAX_SLOTS_PER_RECORD: usize = 4;
+
+/// A search first tries this many slots around its estimate.
+const NEAR_SLOTS: usize = 32;
 
 /// See the module documentation.
 #[derive(Clone, Default)]
@@ -15,11 +23,15 @@ pub(in crate::mvcc) struct HistoryBlock {
     base: u64,
     /// For each slot, ascending: the distance from `base` and the sub-revision, in 32 bits each.
     positions: Vec<u64>,
-    /// A removed record leaves a hole, so that the others do not move. At most half are holes.
+    /// The last item of `positions`, from which a search estimates where to begin.
+    last: u64,
+    /// A removed record leaves a hole, so that the others do not move.
     slots: Vec<Option<Record>>,
     totals: BlockTotals,
     /// The bytes in shared pages of the records that were removed since the block was last packed.
     pub(super) gaps: usize,
+    /// Whether the block waits to be repacked.
+    pub(super) is_queued: bool,
 }
 
 /// Sums over the records of a block.
@@ -68,7 +80,7 @@ impl HistoryBlock {
     }
 
     pub(super) fn last_position(&self) -> Option<Position> {
-        self.positions.last().map(|packed| self.unpack(*packed))
+        (!self.positions.is_empty()).then(|| self.unpack(self.last))
     }
 
     /// Returns the positions of the records.
@@ -93,13 +105,40 @@ impl HistoryBlock {
         self.slots.is_empty() || self.pack(position).is_some()
     }
 
+    /// Returns the slot that a position would have if the revisions were evenly spread.
+    ///
+    /// That is exact for a new block with one record in each revision.
+    fn estimate_slot(&self, packed: u64) -> usize {
+        let (distance, span) = (packed.min(self.last) >> 32, (self.last >> 32).max(1));
+        let slot = distance * self.slots.len().saturating_sub(1) as u64 / span;
+        usize::try_from(slot).expect("the estimate is less than the number of slots")
+    }
+
+    /// Loads what the removal of the record at a position probably reads (`prefetch.rs`).
+    pub(super) fn prefetch(&self, position: Position) {
+        let slot = self.estimate_slot(self.pack(position).unwrap_or(0));
+        black_box((self.positions.get(slot).copied(), self.slots.get(slot).map(Option::is_some)));
+    }
+
     /// Returns the first slot at or after a position.
     pub(super) fn slot_from(&self, first: Position) -> usize {
-        match self.pack(first) {
-            Some(first) => self.positions.partition_point(|packed| *packed < first),
-            None if first.0.get() < self.base => 0,
-            None => self.slots.len(),
-        }
+        let Some(first) = self.pack(first) else {
+            return if first.0.get() < self.base { 0 } else { self.slots.len() };
+        };
+        let (estimate, len) = (self.estimate_slot(first), self.positions.len());
+        let is_before = |packed: &u64| *packed < first;
+        let span = match self.positions.get(estimate).map(|found| found.cmp(&first)) {
+            None | Some(Ordering::Equal) => return estimate,
+            Some(Ordering::Less) => match self.positions.get(estimate + NEAR_SLOTS) {
+                Some(near) if !is_before(near) => estimate..estimate + NEAR_SLOTS,
+                _ => estimate..len,
+            },
+            Some(Ordering::Greater) => match estimate.saturating_sub(NEAR_SLOTS) {
+                near if is_before(&self.positions[near]) => near..estimate,
+                _ => 0..estimate,
+            },
+        };
+        span.start + self.positions[span].partition_point(is_before)
     }
 
     /// Returns the records from a position on.
@@ -107,9 +146,13 @@ impl HistoryBlock {
         self.slots[self.slot_from(first)..].iter().flatten()
     }
 
+    pub(super) fn slots_in(&self, range: &Range<Position>) -> &[Option<Record>] {
+        self.slots.get(self.slot_from(range.start)..self.slot_from(range.end)).unwrap_or_default()
+    }
+
     /// Returns the total size of the records in a range.
     pub(super) fn size_in(&self, range: &Range<Position>) -> u64 {
-        match &self.slots[self.slot_from(range.start)..self.slot_from(range.end)] {
+        match self.slots_in(range) {
             slots if slots.len() == self.slots.len() => self.totals.size,
             slots => slots.iter().flatten().map(|record| record.size() as u64).sum(),
         }
@@ -121,22 +164,24 @@ impl HistoryBlock {
         if self.slots.is_empty() {
             self.base = position.0.get();
         }
-        self.positions.push(self.pack(position).expect("the block reaches the position"));
+        self.push_position(position);
         self.totals.add(&record);
         self.slots.push(Some(record));
     }
 
+    fn push_position(&mut self, position: Position) {
+        self.last = self.pack(position).expect("the block reaches the position");
+        self.positions.push(self.last);
+    }
+
     /// Moves the records of the next block to this one, which must reach them.
-    pub(super) fn append(&mut self, mut next: Self) {
+    pub(super) fn append(&mut self, next: Self) {
         let room = next.totals.records;
-        next.close_holes();
         self.close_holes();
         self.slots.reserve_exact(room);
         self.positions.reserve_exact(room);
-        for position in next.positions() {
-            self.positions.push(self.pack(position).expect("the block reaches the position"));
-        }
-        self.slots.append(&mut next.slots);
+        next.positions().for_each(|position| self.push_position(position));
+        self.slots.extend(next.slots.into_iter().filter(Option::is_some));
         self.totals.records += next.totals.records;
         self.totals.size += next.totals.size;
         self.totals.large_value_bytes += next.totals.large_value_bytes;
@@ -151,7 +196,7 @@ impl HistoryBlock {
         assert!(removed.is_some_and(|it| it.ptr_eq(record)), "the tree and the history agree");
         self.totals.subtract(record);
         self.gaps += record.page_bytes();
-        if self.totals.records * 2 <= self.slots.len() {
+        if self.totals.records * MAX_SLOTS_PER_RECORD <= self.slots.len() {
             self.close_holes();
         }
     }
@@ -160,6 +205,7 @@ impl HistoryBlock {
     pub(super) fn truncate(&mut self, first: Position) {
         let len = self.slot_from(first);
         self.positions.truncate(len);
+        self.last = self.positions.last().copied().unwrap_or(0);
         self.slots.drain(len..).flatten().for_each(|record| self.totals.subtract(&record));
     }
 
@@ -167,15 +213,16 @@ impl HistoryBlock {
         let mut slots = self.slots.iter();
         self.positions.retain(|_| slots.next().is_some_and(Option::is_some));
         self.slots.retain(Option::is_some);
+        self.last = self.positions.last().copied().unwrap_or(0);
         self.positions.shrink_to_fit();
         self.slots.shrink_to_fit();
     }
 
-    /// Replaces the record in a slot by a copy, which can have the other form.
-    pub(super) fn replace(&mut self, slot: usize, new: Record) {
+    /// Replaces the record in a slot by a copy, which can have the other form. Returns the old one.
+    pub(super) fn replace(&mut self, slot: usize, new: Record) -> Record {
         let record = self.slots[slot].as_mut().expect("the slot is not a hole");
         self.totals.page_bytes = self.totals.page_bytes + new.page_bytes() - record.page_bytes();
-        *record = new;
+        std::mem::replace(record, new)
     }
 
     /// Returns whether there are gaps, and they take at least `1 / divisor` of the space.

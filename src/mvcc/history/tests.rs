@@ -1,7 +1,5 @@
 //! Unit tests of `history.rs`.
 
-use std::cell::RefCell;
-
 use super::*;
 use crate::ids::{LeaseId, Revision};
 use crate::mvcc::record::RecordFields;
@@ -19,28 +17,48 @@ fn a_block_is_repacked_in_small_steps() {
     let mut history = MvccHistory::default();
     (2..2 + BLOCK_RECORDS as u64).map(record).for_each(|record| history.push(record));
     let before: Vec<Record> = history.iter_from(Position::default()).cloned().collect();
-    let (block_id, moved) = (before[0].position(), RefCell::new(Vec::new()));
+    let (block_id, mut moved) = (before[0].position(), Vec::new());
     let mut pages = RecordPages::default();
     let mut next = Some(Position::default());
     while let Some(from) = next {
-        let had = moved.borrow().len();
-        let laid_out = history.repack(block_id, from, &mut pages, |old, _| {
-            moved.borrow_mut().push(old.clone());
-        });
-        assert_eq!(laid_out.examined, moved.borrow().len() - had);
-        assert!((1..=REPACK_RECORDS).contains(&laid_out.examined), "{laid_out:?}");
-        next = laid_out.next;
+        let step = history.repack(block_id, from, &mut pages);
+        assert!((1..=REPACK_RECORDS).contains(&step.moved.len()), "{step:?}");
+        moved.extend(step.moved);
+        next = step.next;
     }
-    let once = moved.borrow().iter().zip(&before).all(|(moved, old)| moved.ptr_eq(old));
-    assert!(once && moved.borrow().len() == before.len(), "each record exactly once");
+    let once = moved.iter().zip(&before).all(|((moved, _), old)| moved.ptr_eq(old));
+    assert!(once && moved.len() == before.len(), "each record exactly once");
     for (old, new) in before.iter().zip(history.iter_from(Position::default())) {
         assert_eq!(old.as_bytes(), new.as_bytes());
         assert!(!old.ptr_eq(new));
     }
-    assert_eq!(
-        history.repack((Revision::new(1), 0), before[0].position(), &mut pages, |_, _| ()).examined,
-        0
-    );
+    assert!(history.repack((Revision::new(1), 0), block_id, &mut pages).moved.is_empty());
+}
+
+#[test]
+fn a_part_of_a_pinned_history_pins_only_its_own_blocks() {
+    let (mut history, len) = (MvccHistory::default(), BLOCK_RECORDS as u64);
+    (0..5 * len).map(|main| record(main + 2)).for_each(|record| history.push(record));
+    let range = (Revision::new(len + 9), 0)..(Revision::new(3 * len + 2), 0);
+    let _part = history.pin(Revision::new(5 * len + 1)).part(&range);
+    let is_pinned = history.blocks.values().map(|block| Arc::strong_count(block) > 1);
+    assert_eq!(Vec::from_iter(is_pinned), [false, true, true, false, false]);
+}
+
+/// A search begins at an estimate, which is far off if the revisions are not evenly spread.
+#[test]
+fn a_block_finds_each_position_however_the_revisions_are_spread() {
+    let spreads: [fn(u64) -> u64; 4] =
+        [|n| n, |n| n * n * n, |n| 27_000_000 - (300 - n).pow(3), |n| n + n / 150 * 9_000];
+    for spread in spreads {
+        let (mut block, mains) = (HistoryBlock::default(), Vec::from_iter((2..300).map(spread)));
+        mains.iter().for_each(|main| block.push((Revision::new(*main), 0), record(*main)));
+        for main in mains.iter().flat_map(|main| [main - 1, *main, main + 1]) {
+            let slot = |sub| block.slot_from((Revision::new(main), sub));
+            assert_eq!(slot(0), mains.partition_point(|it| *it < main));
+            assert_eq!(slot(1), mains.partition_point(|it| *it <= main));
+        }
+    }
 }
 
 /// The distance between two records of a block has 32 bits. A restore skips more revisions.
@@ -60,7 +78,10 @@ fn holes_and_distant_revisions_change_no_result() {
             let (pinned, from) = (history.pin(last), (Revision::new(700), 0));
             assert!(pinned.positions().eq(expected().map(Record::position)));
             let later = || expected().filter(|it| it.position() >= from);
-            assert!(pinned.iter_from(from).map(Record::position).eq(later().map(Record::position)));
+            let part = pinned.part(&(from..END));
+            assert!(
+                part.iter_in(from..END).map(Record::position).eq(later().map(Record::position))
+            );
             assert_eq!(
                 pinned.size_in(&(from..END)),
                 later().map(|it| it.size() as u64).sum::<u64>()

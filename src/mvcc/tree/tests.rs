@@ -143,7 +143,7 @@ impl TreeHarness {
         for number in touched {
             let at = Revision::new(at);
             for record in self.index.versions(&key(number), (Revision::new(0), 0), at, usize::MAX) {
-                self.index.compact(&record, at, &mut Vec::new());
+                self.index.compact(&[&record], at, &mut Vec::new());
             }
         }
         self.versions.retain(|_, versions| {
@@ -398,7 +398,7 @@ fn a_copy_replaces_its_record() {
     let old: Vec<_> = pinned.records().cloned().collect();
     let mut pages = RecordPages::default();
     for old in &old {
-        mvcc.index.relocate(old, pages.copy(old));
+        mvcc.index.relocate(&[(old.clone(), pages.copy(old))]);
     }
     mvcc.index.verify();
     for record in &old {

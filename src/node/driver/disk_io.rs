@@ -16,8 +16,8 @@ use crate::mvcc::ValueFiles;
 use crate::replication::io::{Input, LogWrite, SnapshotFile};
 use crate::state_machine::StateSnapshot;
 use crate::storage::{
-    DirLock, IncomingSnapshot, LockedDirs, LogRoom, SnapshotHeader, SnapshotInfo, SnapshotStore,
-    Wal, WalStats, list_sections, unless_exhausted,
+    DirLock, IncomingSnapshot, LockedDirs, LogRoom, RecordList, SnapshotHeader, SnapshotInfo,
+    SnapshotStore, Wal, WalStats, unless_exhausted,
 };
 use crate::sync::Mutex;
 
@@ -208,7 +208,7 @@ pub(super) fn snapshot_sections(
     files: &dyn ValueFiles,
     snapshot: &StateSnapshot,
 ) -> impl Iterator<Item = Result<Section>> + use<> {
-    list_sections(files, snapshot.history()).into_iter().map(Ok).chain(snapshot.head_sections())
+    RecordList::new(snapshot.history()).sections(files).chain(snapshot.head_sections())
 }
 
 /// Returns the description of a stored snapshot in the form that the core uses.

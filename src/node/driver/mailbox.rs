@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::write_queue::{SMALL_WRITE_BYTES, is_release};
 use crate::backend::{Lookup, Request, ResponseSender, Submission};
+use crate::entry::EntryPages;
 use crate::error::{Error, ErrorKind, Result};
 use crate::replication::envelope::Envelope;
 #[cfg(any(test, feature = "internals"))]
@@ -65,6 +66,11 @@ pub struct MailboxBatch {
     pub envelopes: VecDeque<Envelope>,
     pub requests: VecDeque<PendingRequest>,
     envelope_bytes: usize,
+    /// The memory of concurrent small writes, so that the thread of a caller frees its own buffer.
+    ///
+    /// A page has consecutive writes. Those that can wait for long are copied out
+    /// ([`EntryPages::detach`]), so the windows of the write queue limit the pages in use.
+    pages: EntryPages,
 }
 
 impl PendingRequest {
@@ -140,7 +146,7 @@ impl Mailbox {
 
     /// Queues a request from a caller, or fails if the mailbox is full or closed.
     pub fn push_request(&self, submission: Submission, received_at: Instant) -> Result<()> {
-        let Submission { request, timeout, share, response } = submission;
+        let Submission { mut request, timeout, share, response } = submission;
         let bytes = request.payload_bytes();
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
         let mut queues = self.queues.lock();
@@ -178,6 +184,14 @@ impl Mailbox {
                  {max_request_bytes})"
             );
             return Err(Error::new(ErrorKind::Overloaded, text));
+        }
+        // A single write is not worth a page, and renewals have no window.
+        if let Request::Write(payload) = &mut request
+            && pending > 0
+            && !Command::encoded_keeps_leases(payload)
+            && let Some(copy) = queues.pages.copy(payload)
+        {
+            *payload = copy;
         }
         self.pending.fetch_add(1, Ordering::Relaxed);
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);

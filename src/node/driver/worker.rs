@@ -14,8 +14,8 @@ use crate::replication::io::{Input, Output, RecordsRead, SnapshotFile};
 use crate::replication::members::{MemberInput, MemberPlan};
 use crate::state_machine::{StateMachine, StateSnapshot};
 use crate::storage::{
-    CatchUp, IncomingSnapshot, LockedDirs, SnapshotFileId, SnapshotStore, encode_records,
-    skip_lists,
+    CatchUp, IncomingSnapshot, LockedDirs, RecordList, SnapshotFileId, SnapshotStore,
+    encode_records, skip_lists,
 };
 
 /// Older snapshots are never removed early to free less than this.
@@ -90,7 +90,7 @@ impl SnapshotWorker {
                     }
                 }))
             }
-            Output::Stage(file) => Ok(Some(self.stage(file))),
+            Output::Stage(file) => Ok(Some(self.stage(*file))),
             Output::StageChunk { hash, offset, bytes } => {
                 Ok(self.stage_chunk(hash, offset, &bytes))
             }
@@ -185,15 +185,16 @@ impl SnapshotWorker {
         self.catch_up = None;
         self.dirs.format().raise(snapshot.format());
         let pause = || if should_stop() { Err(Error::closed()) } else { Ok(()) };
-        let saved = self.snapshots.history().save(snapshot.history(), &pause).and_then(|files| {
-            let sections = snapshot_sections(&files, &snapshot);
-            Ok((self.snapshots.write(&snapshot_head(&snapshot), sections)?, files))
-        });
-        drop(snapshot);
+        let (header, head) = (snapshot_head(&snapshot), snapshot.head_sections());
+        let list = RecordList::new(snapshot.history());
+        let saved =
+            self.snapshots.history().save(snapshot.into_history(), &pause).and_then(|files| {
+                Ok((self.snapshots.write(&header, list.sections(&files).chain(head))?, files))
+            });
         self.remove_old(saved.as_ref().is_err_and(Error::is_disk_full));
         match saved {
             Ok((info, files)) => Some(Input::SnapshotTaken {
-                file: snapshot_file(info),
+                file: Box::new(snapshot_file(info)),
                 files: Arc::new(files),
                 oldest_retained: self.snapshots.oldest_index().unwrap_or_default(),
             }),
@@ -336,7 +337,11 @@ impl SnapshotWorker {
         let machine = Box::new(restored?);
         let files = machine.mvcc().files().expect("the store was restored from files");
         let info = stage.replace(snapshot_sections(&*files, &machine.snapshot()))?;
-        Ok(Input::StageReady { hash: stage.id().hash, file: snapshot_file(info), machine })
+        Ok(Input::StageReady {
+            hash: stage.id().hash,
+            file: Box::new(snapshot_file(info)),
+            machine,
+        })
     }
 }
 

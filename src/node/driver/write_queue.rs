@@ -17,6 +17,7 @@ use super::fair_queue::{FairQueue, FlowId, WriteBacklog};
 use super::mailbox::PendingRequest;
 use crate::agent::Deadlines;
 use crate::backend::{Limits, Request, Response, quota};
+use crate::entry::EntryPages;
 use crate::error::{Error, ErrorKind, Result};
 use crate::lifecycle::NodeCore;
 use crate::send_window::SendWindow;
@@ -118,6 +119,9 @@ impl WriteQueue {
         if let Err(error) = self.check_share(own) {
             self.failed.push((request, error));
         } else {
+            if let Request::Write(payload) = &mut request.request {
+                EntryPages::detach(payload);
+            }
             self.deadlines.add(request.deadline());
             self.waiting(request.cost).push(request, flow);
         }

@@ -35,7 +35,7 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use raft::eraftpb;
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
@@ -400,7 +400,7 @@ impl EntryBlocks {
     /// Appends an entry, with a copy of its data.
     pub(super) fn push(&mut self, entry: &Entry) {
         let data = self.pages.copy(&entry.data);
-        let data = data.unwrap_or_else(|| Bytes::copy_from_slice(&entry.data));
+        let data = data.map_or_else(|| Bytes::copy_from_slice(&entry.data), BytesMut::freeze);
         let entry = Entry { data, ..*entry };
         let block_number = |entry: &Entry| entry.index.get() / BLOCK_ENTRIES;
         let fits_last_block =

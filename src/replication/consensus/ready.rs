@@ -105,6 +105,7 @@ impl Consensus {
             self.written_hard_state = self.hard_state;
             self.durability.add_write(number, install_snapshot.clone());
             let ticket = Ticket(number);
+            let install_snapshot = install_snapshot.map(Box::new);
             let log_write = LogWrite { ticket, entries, hard_state, install_snapshot };
             self.effects.push_back(ConsensusEffect::Persist(log_write));
         } else if self.durability.is_idle() {

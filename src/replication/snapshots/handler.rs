@@ -45,7 +45,7 @@ impl<'a> SnapshotHandler<'a> {
             }
             Input::SnapshotTaken { file, files, oldest_retained } => {
                 machine.set_files(files);
-                snapshots.on_taken(cx, self.consensus, file);
+                snapshots.on_taken(cx, self.consensus, *file);
                 cx.push(Output::ReleaseLog(oldest_retained));
                 cx.push(Output::RemoveUnused);
             }
@@ -63,7 +63,7 @@ impl<'a> SnapshotHandler<'a> {
                 snapshots.on_records_wanted(cx, hash, positions);
             }
             Input::StageReady { hash, file, machine } => {
-                return snapshots.on_stage_ready(hash, file, *machine);
+                return snapshots.on_stage_ready(hash, *file, *machine);
             }
             Input::StageFailed { hash, reason } => snapshots.on_stage_failed(cx, hash, reason),
             other => unreachable!("not a report about a snapshot: {other:?}"),

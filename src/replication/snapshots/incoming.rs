@@ -121,7 +121,7 @@ impl Snapshots {
                 _ => {}
             }
         }
-        cx.push(Output::Stage(file.clone()));
+        cx.push(Output::Stage(Box::new(file.clone())));
         self.incoming = Some(IncomingTransfer {
             from,
             transfer,

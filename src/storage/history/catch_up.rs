@@ -64,7 +64,7 @@ impl CatchUp {
         }
         wanted.seek(base_end);
         let saved = base.and_then(PinnedHistory::files).map(|it| &HistoryFiles::of(&**it).files);
-        let appended = base.map(|base| save::append(dir, base, &|| Ok(()))).transpose()?;
+        let appended = base.map(|base| save::append(dir, base)).transpose()?;
         let own = base.map(PinnedHistory::positions).unwrap_or_default();
         Ok(Self {
             sender_bytes: 0,

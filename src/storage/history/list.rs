@@ -19,7 +19,7 @@ const LIST_SECTION_BYTES: usize = 256 << 10;
 
 /// The records that exist in a snapshot. A record in a file counts only if it is listed here.
 #[derive(Clone, Debug)]
-pub(super) struct RecordList {
+pub struct RecordList {
     pub(super) positions: PositionList,
     /// The revision up to which the list has no compacted records.
     pub(super) collected: Option<Revision>,
@@ -30,14 +30,22 @@ pub(super) struct RecordList {
 
 impl_encode!(struct RecordList { positions, collected, live_hash, value_bytes });
 
-/// Returns the first sections of the snapshot of `history`, whose records are all in `files`.
-pub fn list_sections(files: &dyn ValueFiles, history: &PinnedHistory) -> Vec<Section> {
-    let (positions, value_bytes) = (history.positions(), history.large_value_bytes());
-    let (collected, live_hash) = (history.collected(), history.live_hash());
-    let entries: Vec<_> =
-        HistoryFiles::of(files).files.iter().map(|file| file.entry.clone()).collect();
-    let records = RecordList { positions, collected, live_hash, value_bytes };
-    to_sections(FILES_KIND, &entries).chain(to_sections(RECORDS_KIND, &records)).collect()
+impl RecordList {
+    pub fn new(history: &PinnedHistory) -> Self {
+        let (positions, value_bytes) = (history.positions(), history.large_value_bytes());
+        let (collected, live_hash) = (history.collected(), history.live_hash());
+        Self { positions, collected, live_hash, value_bytes }
+    }
+
+    /// Returns the first sections of a snapshot of these records, which are all in `files`.
+    pub fn sections(
+        &self,
+        files: &dyn ValueFiles,
+    ) -> impl Iterator<Item = Result<Section>> + use<> {
+        let entries: Vec<_> =
+            HistoryFiles::of(files).files.iter().map(|file| file.entry.clone()).collect();
+        to_sections(FILES_KIND, &entries).chain(to_sections(RECORDS_KIND, self)).map(Ok)
+    }
 }
 
 fn to_sections<T: Encode>(kind: u8, value: &T) -> impl Iterator<Item = Section> + use<T> {

@@ -41,7 +41,7 @@ pub use self::catch_up::CatchUp;
 use self::directory::HistoryDir;
 pub(super) use self::directory::parse_name;
 pub use self::files::{HistoryFiles, encode_records};
-pub use self::list::{list_sections, skip_lists};
+pub use self::list::{RecordList, skip_lists};
 pub use self::save::Pause;
 pub(super) use self::verify::ListedFiles;
 use super::{DirFormat, SnapshotHeader, SnapshotStore};
@@ -69,7 +69,7 @@ impl HistoryStore {
     }
 
     /// Makes all records of `history` durable, and returns the files for its snapshot.
-    pub fn save(&self, history: &PinnedHistory, pause: Pause<'_>) -> Result<HistoryFiles> {
+    pub fn save(&self, history: PinnedHistory, pause: Pause<'_>) -> Result<HistoryFiles> {
         let files = save::save(&self.dir, history, pause)?;
         self.dir.sync().map(|()| files)
     }

@@ -16,7 +16,7 @@ use super::file::HistoryFile;
 use super::format::FILE_BYTES;
 use super::writer::HistoryWriter;
 use crate::error::Result;
-use crate::mvcc::{PinnedHistory, Position, Record};
+use crate::mvcc::{HistoryPart, PinnedHistory, Position, Record};
 
 /// A snapshot rewrites up to this many times the bytes that it appends, and at least a full file.
 /// With files that are half freed, rewrites copy at most one byte for each new one.
@@ -47,21 +47,31 @@ struct OldFile {
 }
 
 /// Writes the records that the files of `history` lack, and returns the files of its snapshot.
+///
+/// Pins only the records that it writes, so that GC and eviction can free the others meanwhile.
 pub(super) fn save(
     dir: &Arc<HistoryDir>,
-    history: &PinnedHistory,
+    history: PinnedHistory,
     pause: Pause<'_>,
 ) -> Result<HistoryFiles> {
-    let appended = append(dir, history, pause)?;
-    let mut old = old_files(history);
-    let appended_bytes: u64 = appended.iter().map(|file| file.entry.record_bytes).sum();
-    let free = dir.free_bytes();
+    let (mut old, unsaved) = (old_files(&history), unsaved_positions(&history));
+    let appended_bytes = history.size_in(&unsaved);
+    // The stubs make a file about a quarter larger than its records.
+    let free = dir.free_bytes().saturating_sub(appended_bytes / 4 * 5);
     let room = free - MIN_FREE_BYTES.min(free / 4);
     select_rewrites(&mut old, FILE_BYTES.max(appended_bytes * REWRITE_FACTOR), room);
-    let (mut files, mut is_rewrite_overdue) = (Vec::new(), false);
-    for run in old.chunk_by(|a, b| a.is_selected && b.is_selected) {
+    let runs = old.chunk_by(|a, b| a.is_selected && b.is_selected).map(|run| {
         let positions = run[0].positions.start..run[run.len() - 1].positions.end;
-        match run[0].is_selected.then(|| write(dir, history, positions, pause)) {
+        (run, run[0].is_selected.then(|| history.part(positions)))
+    });
+    let (runs, unsaved, revision) =
+        (Vec::from_iter(runs), history.part(unsaved), history.revision());
+    drop(history);
+
+    let appended = write(dir, unsaved, pause)?;
+    let (mut files, mut is_rewrite_overdue) = (Vec::new(), false);
+    for (run, selected) in runs {
+        match selected.map(|part| write(dir, part, pause)) {
             Some(Ok(rewritten)) => files.extend(rewritten),
             Some(Err(error)) if error.is_closed() => return Err(error),
             failed => {
@@ -74,26 +84,29 @@ pub(super) fn save(
         }
     }
     files.extend(appended);
-    Ok(HistoryFiles { is_rewrite_overdue, ..HistoryFiles::new(dir, files, history.revision()) })
+    Ok(HistoryFiles { is_rewrite_overdue, ..HistoryFiles::new(dir, files, revision) })
 }
 
 /// Writes the records that are newer than the files of `history`.
 pub(super) fn append(
     dir: &Arc<HistoryDir>,
     history: &PinnedHistory,
-    pause: Pause<'_>,
 ) -> Result<Vec<Arc<HistoryFile>>> {
-    let start = history.files().map_or(Position::default(), |files| (files.revision().next(), 0));
-    write(dir, history, start..(history.revision().next(), 0), pause)
+    write(dir, history.part(unsaved_positions(history)), &|| Ok(()))
 }
 
+fn unsaved_positions(history: &PinnedHistory) -> Range<Position> {
+    let start = history.files().map_or(Position::default(), |files| (files.revision().next(), 0));
+    start..(history.revision().next(), 0)
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "the records are freed once they are written")]
 fn write(
     dir: &Arc<HistoryDir>,
-    history: &PinnedHistory,
-    positions: Range<Position>,
+    part: HistoryPart,
     pause: Pause<'_>,
 ) -> Result<Vec<Arc<HistoryFile>>> {
-    write_records(dir, history.whole(history.records_in(positions)), pause)
+    write_records(dir, part.whole(), pause)
 }
 
 pub(super) fn write_records(

@@ -95,11 +95,10 @@ impl SavedStore {
     fn snapshot(&mut self) -> Result<()> {
         self.index += 1;
         let history = self.mvcc.pin_history();
-        let saved = self.snapshots.history().save(&history, &|| Ok(())).and_then(|files| {
-            let sections = list_sections(&files, &history).into_iter().map(Ok);
-            self.snapshots.write(&self.header(), sections).map(|_| files)
+        let list = RecordList::new(&history);
+        let saved = self.snapshots.history().save(history, &|| Ok(())).and_then(|files| {
+            self.snapshots.write(&self.header(), list.sections(&files)).map(|_| files)
         });
-        drop(history);
         let result = saved.map(|files| self.mvcc.set_files(Arc::new(files)));
         self.mvcc.evict(0, usize::MAX);
         self.snapshots.remove_unused(u64::MAX);

@@ -30,7 +30,7 @@ impl ConsensusDisk {
 
     fn write(&mut self, write: LogWrite) {
         if let Some(metadata) = write.install_snapshot {
-            self.metadata = metadata;
+            self.metadata = *metadata;
             self.entries.clear();
         }
         if let Some(first) = write.entries.first() {

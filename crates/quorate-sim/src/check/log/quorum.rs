@@ -55,7 +55,13 @@ impl LogChecker {
     ) -> bool {
         let counts = |id| self.disks_of(id).any(|disk| predicate(id, disk));
         let before = self.members.get(&node).map(|member| &member.conf);
-        std::iter::once(view.conf).chain(before).any(|conf| conf.is_quorum(counts))
+        // `ConfState::is_quorum` is part of what this checks, so it is not used here.
+        let is_majority =
+            |ids: &[NodeId]| ids.iter().filter(|id| counts(**id)).count() * 2 > ids.len();
+        std::iter::once(view.conf).chain(before).any(|conf| {
+            let outgoing = &conf.voters_outgoing;
+            is_majority(&conf.voters) && (outgoing.is_empty() || is_majority(outgoing))
+        })
     }
 
     fn describe_disks(

@@ -45,6 +45,27 @@ fn completed(receivers: &[Receiver]) -> usize {
     receivers.iter().filter(|receiver| receiver.has_message()).count()
 }
 
+/// A waiting write of a few bytes would otherwise keep a whole page in memory.
+#[test]
+fn concurrent_writes_share_a_page_unless_they_wait() {
+    let mut member = SingleMember::new().with_room();
+    let _receivers = Vec::from_iter((0..50).map(|_| member.start_as("flood", &put(3_000))));
+    let driver = &mut member.driver;
+    member.mailbox.take_all(&mut driver.batch);
+    let mut addresses = driver.batch.requests.iter().skip(1).map(payload_address);
+    assert_eq!(addresses.next().unwrap().end, addresses.next().unwrap().start);
+    let last = payload_address(driver.batch.requests.back().unwrap());
+    let admitted = Vec::from_iter(std::iter::from_fn(|| driver.next_request(member.now.get())));
+    let waiting = Vec::from_iter(driver.write_queue.take_all());
+    assert!(admitted.len() > 1 && waiting.len() > 1);
+    assert!(waiting.iter().all(|it| payload_address(it) != last));
+}
+
+fn payload_address(pending: &PendingRequest) -> std::ops::Range<*const u8> {
+    let Request::Write(payload) = &pending.request else { panic!("not a write") };
+    payload.as_ptr_range()
+}
+
 /// SEL-18
 #[test]
 fn other_names_and_small_writes_overtake_a_flood() {

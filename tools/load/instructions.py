@@ -1,0 +1,80 @@
+#!/usr/bin/env -S python3 -B
+"""Counts the instructions of a put and of a get in two commits, and prints a table.
+
+    tools/load/instructions.py BEFORE [AFTER]
+
+A count varies far less than a rate, but does not show cache misses, system calls or waiting. It
+includes the callers and all members. Needs git, cargo and valgrind.
+"""
+
+import argparse
+import json
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
+# The workload, the members, the callers, and the seconds. Puts run long enough for compactions.
+CASES = [("put", 1, 1024, 30), ("put", 3, 1024, 60), ("get-lin", 1, 64, 5), ("get-lin", 3, 64, 5)]
+
+
+def output(*command, **options):
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, **options).stdout
+
+
+def build(commit):
+    """Returns the load program of a commit. Builds each commit once."""
+    commit = output("git", "rev-parse", "--verify", f"{commit}^{{commit}}", cwd=ROOT).decode()
+    program = TARGET / "instructions" / commit.strip()
+    if not program.exists():
+        with tempfile.TemporaryDirectory() as source:
+            archive = output("git", "archive", program.name, cwd=ROOT)
+            output("tar", "-xm", "-C", source, input=archive)
+            cargo = ["cargo", "build", "--release", "--locked", "--target-dir", TARGET]
+            output(*cargo, "--package", "quorate-load", "--bin", "load", cwd=source)
+        program.parent.mkdir(exist_ok=True)
+        shutil.copy(TARGET / "release/load", program)
+    return program
+
+
+def run(program, workload, members, callers, seconds):
+    """Returns the instructions of a whole run, and the operations that it has measured."""
+    with tempfile.TemporaryDirectory() as folder:
+        counts = Path(folder, "counts")
+        valgrind = ["valgrind", "-q", "--tool=callgrind", "--fair-sched=yes"]
+        options = f"--members {members} --concurrency {callers} --seconds {seconds} --warm 0"
+        # With the default timers, a member that valgrind slows down would lose its leadership.
+        options += " --keys 10000 --heartbeat-ms 500 --election-ms 5000"
+        command = [program, workload, *options.split(), "--dir", folder]
+        result = json.loads(output(*valgrind, f"--callgrind-out-file={counts}", *command))
+        return int(re.search(r"^totals: (\d+)", counts.read_text(), re.MULTILINE)[1]), result["ops"]
+
+
+def count(program, *case):
+    """Returns the instructions of one operation. A short run cancels out the start and the end."""
+    (short, few), (long, many) = run(program, *case[:-1], 0.5), run(program, *case)
+    return (long - short) / (many - few)
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("before")
+    parser.add_argument("after", nargs="?", default="HEAD")
+    arguments = parser.parse_args()
+    programs = [build(arguments.before), build(arguments.after)]
+    print(f"| workload | members | callers | {arguments.before} | {arguments.after} | ratio |")
+    print("|---|--:|--:|--:|--:|--:|")
+    for case in CASES:
+        before, after = (count(program, *case) for program in programs)
+        name = " | ".join(map(str, case[:3]))
+        print(f"| {name} | {before:,.0f} | {after:,.0f} | {after / before:.2f} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -259,14 +259,14 @@ macro_rules! impl_encode {
         }
     };
     (enum $name:ident {
-        $($tag:literal: $variant:ident $(($item:ident))? $({ $($field:ident),+ })?),+ $(,)?
+        $($tag:literal: $variant:ident $(($($item:ident),+))? $({ $($field:ident),+ })?),+ $(,)?
     }) => {
         impl $crate::codec::Encode for $name {
             fn encode_to(&self, out: &mut impl $crate::codec::ByteWriter) {
                 match self {
-                    $(Self::$variant $(($item))? $({ $($field),+ })? => {
+                    $(Self::$variant $(($($item),+))? $({ $($field),+ })? => {
                         ::bytes::BufMut::put_u8(out.buffer(), $tag);
-                        $($crate::codec::Encode::encode_to($item, out);)?
+                        $($($crate::codec::Encode::encode_to($item, out);)+)?
                         $($($crate::codec::Encode::encode_to($field, out);)+)?
                     })+
                 }
@@ -278,15 +278,15 @@ macro_rules! impl_encode {
             ) -> ::std::result::Result<Self, $crate::codec::Malformed> {
                 match reader.u8(what)? {
                     $($tag => {
-                        $(let $item = $crate::codec::Encode::decode_from(
+                        $($(let $item = $crate::codec::Encode::decode_from(
                             reader,
                             concat!(stringify!($name), "::", stringify!($variant)),
-                        )?;)?
+                        )?;)+)?
                         $($(let $field = $crate::codec::Encode::decode_from(
                             reader,
                             concat!(stringify!($variant), ".", stringify!($field)),
                         )?;)+)?
-                        Ok(Self::$variant $(($item))? $({ $($field),+ })?)
+                        Ok(Self::$variant $(($($item),+))? $({ $($field),+ })?)
                     })+
                     _ => Err($crate::codec::Malformed { what }),
                 }

@@ -1,7 +1,6 @@
 //! Guides: how to run a cluster, what the calls guarantee, and how to use them correctly.
 //!
-//! Start with [running a cluster](crate::guides::running_a_cluster) and the
-//! [data model](crate::guides::data_model). These modules contain no code.
+//! Start with the [tutorial](crate::guides::tutorial). These modules contain no code.
 #![allow(missing_docs, reason = "only rustdoc reads the pages, so that an edit rebuilds nothing")]
 
 /// Declares a module for each page, and the targets of the links between the pages.
@@ -9,7 +8,7 @@
 /// Markdown uses the first definition of a reference, so these override the paths in a page.
 /// Doctests skip these modules: `pages` in the crate root compiles the complete programs.
 macro_rules! guides {
-    ($($module:ident $page:literal $($anchor:literal)*;)*) => {
+    ($($module:ident $folder:literal $page:literal $($anchor:literal)*;)*) => {
         #[cfg(all(doc, not(doctest)))]
         macro_rules! link_targets {
             () => {
@@ -25,34 +24,40 @@ macro_rules! guides {
         $(
             #[cfg_attr(
                 all(doc, not(doctest)),
-                doc = concat!(link_targets!(), include_str!(concat!("../docs/", $page, ".md")))
+                doc = concat!(
+                    link_targets!(),
+                    include_str!(concat!("../docs/", $folder, $page, ".md"))
+                )
             )]
             pub mod $module {}
         )*
     };
 }
 
-// The module, its page in `docs/`, and the anchors in it to which other guides link.
+// The module, its folder in `docs/`, its page, and the anchors in it to which other guides link.
 guides! {
-    backups "backups";
-    barriers "barriers";
-    clients "clients";
-    data_model "data-model";
-    differences_from_etcd "differences-from-etcd";
-    groups_and_shards "groups-and-shards";
-    guarantees "guarantees" "damaged-values" "divergence" "founding" "full-disks";
-    inspecting "inspecting" "rescue";
-    jobs "jobs";
-    kubernetes "kubernetes" "the-service";
-    life_of_a_member "life-of-a-member" "healing" "voters-and-standbys";
-    locks_and_elections "locks-and-elections" "guarantees-and-their-limits" "keeping-a-role"
-        "sessions" "takeover-after-a-crash";
-    metrics "metrics" "log-events";
-    operations "operations" "back-up-and-restore" "diverged-members" "full-disk" "lost-quorum"
-        "lost-values" "sizing";
-    running_a_cluster "running-a-cluster" "certificates";
-    schedules "schedules" "wrong-clocks";
-    semantics "semantics" "watch";
-    upgrades "upgrades" "roll-back";
-    watch "watch";
+    administration "guides/" "administration" "find-a-fault" "slow-calls" "the-page-and-the-probes"
+        "the-right-to-administer";
+    backups "guides/" "backups" "lost-quorum" "restore";
+    clients "guides/" "clients";
+    data_model "guides/" "data-model";
+    differences_from_etcd "reference/" "differences-from-etcd";
+    groups_and_shards "guides/" "groups-and-shards";
+    guarantees "reference/" "guarantees" "damaged-values" "divergence" "founding" "full-disks"
+        "lost-disks-and-old-copies";
+    jobs "guides/" "jobs";
+    kubernetes "guides/" "kubernetes" "the-service";
+    life_of_a_member "reference/" "life-of-a-member" "healing" "voters-and-standbys";
+    limits "reference/" "limits" "administration" "clients" "sizing";
+    locks_and_elections "guides/" "locks-and-elections" "guarantees-and-their-limits"
+        "keeping-a-role" "sessions" "takeover-after-a-crash";
+    metrics "reference/" "metrics" "log-events";
+    operations "guides/" "operations" "diverged-members" "full-disk" "lost-values";
+    program "reference/" "program" "commands-for-a-cluster";
+    running_a_cluster "guides/" "running-a-cluster" "certificates" "the-first-start";
+    schedules "guides/" "schedules" "wrong-clocks";
+    semantics "reference/" "semantics" "watch";
+    tutorial "" "tutorial" "create-certificates" "write-the-replica" "write-the-worker";
+    upgrades "guides/" "upgrades" "roll-back";
+    watch "guides/" "watch";
 }

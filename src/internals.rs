@@ -194,7 +194,7 @@ pub fn decode_schedule(record: bytes::Bytes) -> Option<crate::schedule::Schedule
 }
 
 pub fn client_server(node: &Arc<dyn Backend>) -> crate::client::ClientServer {
-    crate::client::ClientServer::new(Arc::clone(node))
+    crate::client::ClientServer::new(Arc::clone(node), None)
 }
 
 pub fn members(node: &Arc<dyn Backend>) -> crate::members::Members {

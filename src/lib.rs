@@ -251,6 +251,7 @@
     )
 )]
 
+pub mod admin;
 mod agent;
 mod api;
 mod application_code;
@@ -581,19 +582,19 @@ pub mod watch {
 mod pages {
     #[doc = include_str!("../README.md")]
     struct Readme;
-    #[doc = include_str!("../docs/clients.md")]
+    #[doc = include_str!("../docs/guides/clients.md")]
     struct Clients;
-    #[doc = include_str!("../docs/data-model.md")]
+    #[doc = include_str!("../docs/guides/data-model.md")]
     struct DataModel;
-    #[doc = include_str!("../docs/groups-and-shards.md")]
+    #[doc = include_str!("../docs/guides/groups-and-shards.md")]
     struct GroupsAndShards;
-    #[doc = include_str!("../docs/locks-and-elections.md")]
+    #[doc = include_str!("../docs/guides/locks-and-elections.md")]
     struct LocksAndElections;
-    #[doc = include_str!("../docs/jobs.md")]
+    #[doc = include_str!("../docs/guides/jobs.md")]
     struct Jobs;
     #[cfg(feature = "cron")]
-    #[doc = include_str!("../docs/schedules.md")]
+    #[doc = include_str!("../docs/guides/schedules.md")]
     struct Schedules;
-    #[doc = include_str!("../docs/watch.md")]
+    #[doc = include_str!("../docs/guides/watch.md")]
     struct Watch;
 }

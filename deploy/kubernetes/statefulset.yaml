@@ -1,4 +1,4 @@
-# The replicas of a service that embeds quorate. docs/kubernetes.md describes what it must provide.
+# The replicas of a service that embeds quorate. docs/guides/kubernetes.md describes what it must provide.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -48,6 +48,7 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
+          # The port for operators and the page listen on the loopback address.
           ports:
             - name: members
               containerPort: 7000

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The application installs a subscriber for the events and a recorder for the metrics. The nodes
-//! need no configuration. `docs/metrics.md` lists all events and metrics.
+//! need no configuration. `docs/reference/metrics.md` lists all events and metrics.
 #![allow(
     clippy::disallowed_methods,
     clippy::print_stderr,

@@ -10,6 +10,7 @@ pub mod duration_histogram;
 mod leases;
 pub mod managed_leases;
 pub mod pending_deletions;
+mod slow_calls;
 #[cfg(test)]
 mod tests;
 mod timers;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::leases::{LeaseAgent, LeaseWrite};
+pub use self::slow_calls::{SlowCallLog, StageClock, StageMark, StageTimes, WaitStage};
 pub use self::timers::{Deadlines, Timers};
 pub use self::writes::{PendingWrite, PendingWrites, WriteOwner};
 use crate::backend::Response;

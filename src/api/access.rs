@@ -29,6 +29,7 @@ use crate::state_machine::{Command, Restriction};
 /// | a lock, a queue and so on | its method, such as [`lock`](Self::lock), or its whole scope |
 /// | an enqueue | [`queue`](Self::queue), or only to write its whole scope |
 /// | a compaction, a hash, attributes | [`maintenance`](Self::maintenance) |
+/// | a backup, a change of the members and so on | [`administration`](Self::administration) |
 ///
 /// The keys of locks and similar types are
 /// [reserved](crate::guides::locks_and_elections#names-and-keys) keys of their scope. So the prefix
@@ -39,7 +40,8 @@ use crate::state_machine::{Command, Restriction};
 /// A party that attaches a key to a lease accepts that the key ends with that lease.
 ///
 /// - A lease that a client has granted belongs to the client's name. Only clients with that name,
-///   and those that may write all keys, see it.
+///   and those that may write all keys, see it. To revoke it, another name also needs
+///   [`administration`](Self::administration).
 /// - The owner may always revoke its lease, and release the locks and claims that the
 ///   lease holds, even after it has lost the access to these keys. Otherwise, it can read or
 ///   change a key of its lease only within its access.
@@ -63,6 +65,7 @@ pub struct Access {
     readable: RangeSet,
     writable: RangeSet,
     has_maintenance: bool,
+    has_administration: bool,
     /// The values that attributes must have when a write is applied.
     conditions: Vec<(Bytes, Option<Bytes>)>,
     /// On a member, the name of the client that has this access.
@@ -73,10 +76,13 @@ impl Access {
     /// Returns an access to no keys.
     pub fn none() -> Self {
         let (readable, writable, conditions) = Default::default();
-        Self { readable, writable, has_maintenance: false, conditions, client: None }
+        let (has_maintenance, has_administration) = (false, false);
+        Self { readable, writable, has_maintenance, has_administration, conditions, client: None }
     }
 
     /// Returns an access to all keys and all leases, with [`maintenance`](Self::maintenance).
+    ///
+    /// It does not include [`administration`](Self::administration).
     pub fn all() -> Self {
         Self::none().read_write(KeyRange::all()).maintenance()
     }
@@ -179,6 +185,20 @@ impl Access {
         self
     }
 
+    /// Allows a client to make backups, to found a cluster and to change the members: see
+    /// [`Admin`](crate::admin::Admin). A client that may write all keys can then also revoke the
+    /// sessions of others.
+    ///
+    /// A backup has all keys and attributes, whatever the client may read otherwise.
+    ///
+    /// ```
+    /// let operator = quorate::Access::all().administration();
+    /// ```
+    pub fn administration(mut self) -> Self {
+        self.has_administration = true;
+        self
+    }
+
     /// Applies writes only while an [attribute](crate::kv::Attributes) has `value`.
     ///
     /// `None` means that the attribute does not exist. The cluster checks this together with each
@@ -232,6 +252,7 @@ impl Access {
             readable: self.readable.intersection(&inner.readable),
             writable: self.writable.intersection(&inner.writable),
             has_maintenance: self.has_maintenance && inner.has_maintenance,
+            has_administration: self.has_administration && inner.has_administration,
             conditions: [&self.conditions[..], &inner.conditions[..]].concat(),
             client: self.client.clone(),
         }
@@ -250,6 +271,13 @@ impl Access {
 
     pub(super) fn check_maintenance(&self, action: &str) -> Result<()> {
         if self.has_maintenance { Ok(()) } else { Err(self.denied(action)) }
+    }
+
+    pub(super) fn check_administration(&self, action: &str) -> Result<()> {
+        if self.has_administration {
+            return Ok(());
+        }
+        Err(self.denied(&format!("{action} without the right `administration`")))
     }
 
     pub(super) fn check_command(&self, command: &Command) -> Result<()> {

@@ -12,9 +12,9 @@ use super::call::{Call, CallContext, Method, PendingResponse, Steps, SubmitConte
 use super::chunks::read_chunk;
 use super::read_query::{Read, ReadQuery, read_in_steps};
 use super::{Scope, Store, Watch, Watcher};
-use crate::backend::{Freshness, LocalData, Lookup, Request, Response};
+use crate::backend::{Freshness, LocalData, Lookup, MAX_NAMED_LEASES, Request, Response};
 use crate::error::{Error, Result};
-use crate::ids::{NodeId, Revision};
+use crate::ids::{LeaseId, NodeId, Revision};
 use crate::mvcc::{KeyRange, MvccReader, RangePage};
 use crate::state_machine::KeyIdentity;
 use crate::vec_map::{VecMap, VecSet};
@@ -195,4 +195,20 @@ pub(crate) async fn member_names(
         return Ok(VecMap::new());
     }
     context.submit(Request::lookup(Lookup::MemberNames)).await
+}
+
+/// Returns the names of the clients that have granted these leases.
+pub(crate) async fn client_names(
+    context: &CallContext,
+    leases: Vec<LeaseId>,
+) -> Result<VecMap<LeaseId, String>> {
+    if let Some(local) = context.store.backend().local() {
+        return Ok(leases.into_iter().filter_map(|id| Some((id, local.client_of(id)?))).collect());
+    }
+    let mut names = Vec::new();
+    for leases in leases.chunks(MAX_NAMED_LEASES) {
+        let request = Request::lookup(Lookup::ClientNames(leases.to_vec()));
+        names.extend(context.submit::<Vec<(LeaseId, String)>>(request).await?);
+    }
+    Ok(names.into_iter().collect())
 }

@@ -67,7 +67,7 @@ use chunks::ChunksQuery;
 pub use chunks::{ChunkIter, ChunkedRead, NextChunk, RangeChunks};
 pub(crate) use cleanup::{KeyAge, KeyDeletion, TrackedTxn};
 pub(crate) use cluster::{found, transfer_leader, wait_ready};
-pub(crate) use direct_reads::member_names;
+pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{Fence, FenceChanged, run_fenced};
 pub use kv::{Delete, Put};
 use kv::{DeleteMethod, PutMethod};

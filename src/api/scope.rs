@@ -125,6 +125,14 @@ impl Scope {
         self.access().map_or(Ok(()), |access| access.check_maintenance(action))
     }
 
+    pub(crate) fn check_administration(&self, action: &str) -> Result<()> {
+        self.access().map_or(Ok(()), |access| access.check_administration(action))
+    }
+
+    pub(crate) fn may_administer(&self) -> bool {
+        self.check_administration("").is_ok()
+    }
+
     /// Returns the leases that the handle may list.
     pub(crate) fn lease_filter(&self) -> LeaseFilter {
         let scope = self.lease_scope();

@@ -11,11 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub use self::request::{ChunkPage, ChunkQuery, Freshness, KeyHash, Lookup, Request, Response};
+pub use self::request::{
+    ChunkPage, ChunkQuery, Freshness, KeyHash, Lookup, MAX_NAMED_LEASES, Request, Response,
+};
 use crate::codec::impl_encode;
 use crate::error::{Error, ErrorKind, Result};
 use crate::format::{Format, FormatRange};
-use crate::ids::{ClusterId, NodeId, Revision, Term};
+use crate::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
 use crate::managed_lease::LeaseReleases;
 use crate::mvcc::MvccReader;
 use crate::state_machine::Command;
@@ -151,10 +153,31 @@ pub trait LocalData {
 
     /// Returns the name of a member, as far as this member knows.
     fn member_name(&self, member: NodeId) -> Option<String>;
+
+    /// Returns the name of the client that has granted a lease, unless a member has.
+    fn client_of(&self, lease: LeaseId) -> Option<String>;
 }
 
 /// The sender of a response. If it is dropped unused, the call fails with `is_closed`.
-pub type ResponseSender = oneshot::Sender<Result<Response>>;
+#[derive(Debug)]
+pub struct ResponseSender {
+    sender: oneshot::Sender<Result<Response>>,
+    /// The span of the caller of a [timed](Request::is_timed) request, if it has one.
+    pub span: Option<Box<tracing::Span>>,
+    /// When the backend has accepted a timed request. For others, this is in the far future.
+    pub started_at: Instant,
+}
+
+impl ResponseSender {
+    /// Sends the response, unless the caller has dropped its call.
+    pub fn send(self, response: Result<Response>) {
+        drop(self.sender.send(response));
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+}
 
 /// A request on its way to a backend. It gets exactly one response.
 #[derive(Debug)]
@@ -170,8 +193,18 @@ pub struct Submission {
 impl Submission {
     /// Returns a submission, and the receiver of its response.
     pub fn new(request: Request, timeout: Duration) -> (Self, oneshot::Receiver<Result<Response>>) {
-        let (response, receiver) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
+        let span = request.is_timed().then(tracing::Span::current).filter(|span| !span.is_none());
+        let (span, started_at) = (span.map(Box::new), Instant::from_nanos(u64::MAX));
+        let response = ResponseSender { sender, span, started_at };
         (Self { request, timeout, share: None, response }, receiver)
+    }
+
+    /// Starts the time of the request, if it is timed.
+    pub fn start(&mut self, now: Instant) {
+        if self.request.is_timed() {
+            self.response.started_at = now;
+        }
     }
 }
 
@@ -221,14 +254,15 @@ pub struct Limits {
     pub min_ttl: Duration,
     /// The shortest TTL of a lease that is granted for a session.
     pub min_session_ttl: Duration,
+    pub slow_call_threshold: Duration,
     /// The formats that the program of the member supports.
     pub formats: FormatRange,
 }
 
 impl_encode!(struct Limits {
-    max_request_bytes, max_txn_ops, request_timeout, election_timeout, min_ttl, min_session_ttl;
+    max_request_bytes, max_txn_ops, request_timeout, election_timeout, min_ttl, min_session_ttl,
+    slow_call_threshold;
     skip quota_bytes, quota_includes_history, max_pending_requests, max_pending_bytes, formats
-
 });
 
 /// Returns why a backend has shut down, for a call that has ended without a response.

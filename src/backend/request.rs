@@ -59,6 +59,19 @@ pub enum Request {
 }
 
 impl Request {
+    /// Returns whether the request is meant to end soon, so that a slow one is a sign of trouble.
+    pub fn is_timed(&self) -> bool {
+        match self {
+            Self::Lookup(lookup) => !lookup.waits(),
+            Self::Write(_)
+            | Self::KeepAlive(_)
+            | Self::OpenLease(_)
+            | Self::Read
+            | Self::Values { .. } => true,
+            _ => false,
+        }
+    }
+
     pub fn lookup(lookup: Lookup) -> Self {
         Self::Lookup(Box::new(lookup))
     }
@@ -103,6 +116,8 @@ pub enum Lookup {
     MemberNames,
     /// Returns the time of the lease clock, as the member estimates it.
     Clock,
+    /// The names of the clients that have granted up to [`MAX_NAMED_LEASES`] leases.
+    ClientNames(Vec<LeaseId>),
 
     // On a node, the caller's task runs the following lookups: see `Store::look_up`.
     /// Runs a read-only transaction.
@@ -136,7 +151,11 @@ impl_encode!(enum Lookup {
     9: AwaitKeyGone(key),
     10: AwaitJob(queue),
     11: Clock,
+    12: ClientNames(leases),
 });
+
+/// A member ignores further leases in a [`Lookup::ClientNames`].
+pub const MAX_NAMED_LEASES: usize = 1_000;
 
 impl Lookup {
     /// Returns whether the lookup waits for other callers, without a timeout.
@@ -178,6 +197,7 @@ pub enum Response {
     MemberNames(VecMap<NodeId, String>),
     /// In milliseconds.
     Clock(u64),
+    ClientNames(Vec<(LeaseId, String)>),
 }
 
 impl Response {

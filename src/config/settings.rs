@@ -177,6 +177,11 @@ define_config! {
     request_timeout(Duration): Option<Duration> = None,
         range (ms(1), Duration::MAX);
 
+    /// Sets the duration from which a call is logged as
+    /// [slow](crate::guides::administration#slow-calls).
+    /// It also applies to the clients of this member. Default: 500 ms. Zero logs no call.
+    slow_call_threshold(Duration): Duration = ms(500), range (ms(0), Duration::MAX);
+
     /// Sets the number of voters of the cluster. Further replicas are standbys.
     ///
     /// A new cluster accepts writes once a majority of this number have joined it. The leader then

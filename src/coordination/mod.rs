@@ -41,7 +41,9 @@ pub use lock::Lock;
 pub use queue::{Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Queue, WorkerOptions};
 pub use role::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 pub use rwlock::RwLock;
-pub use schedule::{MissedRuns, Schedule, ScheduleInfo, ScheduleRunner, Schedules};
+pub use schedule::{
+    MissedRuns, Schedule, ScheduleInfo, ScheduleRunner, ScheduleSummary, Schedules,
+};
 pub use semaphore::Semaphore;
 pub use shards::{OwnerWatcher, Shard, ShardOwner, Shards};
 pub(crate) use wait_queue::is_entry_of_any_wait_queue;

@@ -202,6 +202,10 @@ impl Error {
         self
     }
 
+    pub(crate) fn append(&mut self, text: std::fmt::Arguments<'_>) {
+        self.0.message.push_str(&text.to_string());
+    }
+
     /// Sets the [outcome](Self::outcome) to [`WriteOutcome::Unknown`]: the write may be applied.
     #[must_use]
     pub fn with_unknown_outcome(mut self) -> Self {

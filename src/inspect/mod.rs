@@ -23,6 +23,7 @@ mod replay;
 mod rescue;
 mod state;
 mod status;
+mod view;
 mod words;
 
 use std::fmt;
@@ -35,6 +36,8 @@ pub use self::options::{InspectOptions, InspectProgress};
 pub use self::rescue::Rescue;
 pub use self::state::{KeyDifference, LockEntry, PrefixUsage, StoredKey, StoredState};
 pub use self::status::{DirectoryStatus, StateStatus, StoredMember, StoredStatus};
+pub use self::view::{StateQuery, StateRow};
+pub(crate) use self::view::{StateView, is_contender};
 pub use crate::coordination::ContenderKind;
 use crate::error::{Error, Result};
 use crate::storage;

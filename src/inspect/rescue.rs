@@ -65,7 +65,7 @@ impl StoredState {
         let history = snapshot.history();
         let live: Vec<Record> = history.records().filter(|it| self.is_live(it)).cloned().collect();
         let (mut kept, mut lost_keys) = (Vec::new(), Vec::new());
-        for (record, whole) in live.iter().zip(self.with_values(live.clone())) {
+        for (record, whole) in live.iter().zip(self.view.with_values(live.clone())) {
             match whole {
                 Ok(_) => kept.push(record),
                 Err(error) if is_damage(&error) => {

@@ -1,23 +1,20 @@
 //! The queries on a loaded state.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::options::ProgressMeter;
-use super::{ContenderKind, InspectedFiles, StoredStatus};
-use crate::coordination::{Contender, is_entry_of_any_wait_queue, list_contenders};
-use crate::error::{Error, Result};
+use super::{ContenderKind, InspectedFiles, StateQuery, StateRow, StateView, StoredStatus};
+use crate::codec::impl_encode;
+use crate::coordination::Contender;
+use crate::error::Result;
 use crate::ids::{LeaseId, Revision};
-use crate::mvcc::{KeyRange, KeyValue, ReadPattern, Record};
-use crate::state_machine::{BackupVersion, StateMachine, decode_sections};
-use crate::storage;
-
-/// The number of keys that an iterator takes from the index at a time.
-const CHUNK_KEYS: usize = 1024;
+use crate::mvcc::{KeyRange, KeyValue, Record};
+use crate::state_machine::{BackupVersion, StateMachine};
 
 /// The keys and the history of a stopped member or a backup: see [`super::Inspector::state`].
 ///
@@ -34,6 +31,7 @@ const CHUNK_KEYS: usize = 1024;
 /// ```
 pub struct StoredState {
     pub(super) machine: StateMachine,
+    pub(super) view: StateView,
     pub(super) status: StoredStatus,
     pub(super) salvages: bool,
     pub(super) meter: Arc<ProgressMeter>,
@@ -79,10 +77,8 @@ pub struct LockEntry {
     pub kind: ContenderKind,
     /// Whether it is the turn of the caller.
     pub is_holder: bool,
-    /// The member, the lease and the fencing token of the caller.
+    /// The member or the client, the lease and the fencing token of the caller.
     pub contender: Contender,
-    /// The name of the client that granted the lease, unless a member did.
-    pub client: Option<Bytes>,
 }
 
 /// The size of the keys with one prefix, as the quota counts it.
@@ -100,6 +96,10 @@ pub struct PrefixUsage {
     /// The size of the other versions.
     pub history_bytes: u64,
 }
+
+impl_encode!(struct StoredKey { key, create_revision, mod_revision, version, lease, value_bytes });
+impl_encode!(struct LockEntry { name, kind, is_holder, contender });
+impl_encode!(struct PrefixUsage { prefix, keys, versions, live_bytes, history_bytes });
 
 impl StoredState {
     /// Returns the summary of this state, with the damage that loading it has met.
@@ -124,73 +124,49 @@ impl StoredState {
     ///
     /// # Errors
     ///
-    /// Those of [`keys`](Self::keys), and [`is_corrupt`](Error::is_corrupt) if the value is lost.
+    /// Those of [`keys`](Self::keys), and [`is_corrupt`](crate::Error::is_corrupt) if the value is
+    /// lost.
     pub fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<BackupVersion>> {
-        KeyRange::check_key(key)?;
-        let found = self.machine.reader().get(key, at)?.1.map(|kv| kv.record().clone());
-        let whole = self.with_values(found.into_iter().collect()).next().transpose()?;
-        Ok(whole.as_ref().map(BackupVersion::of_record))
+        self.view.get(key, at)
     }
 
     /// Returns the versions and deletions of a key that are not compacted, the oldest first.
     ///
     /// An error takes the place of a version whose value is lost, and the later ones follow.
     pub fn history(&self, key: &[u8]) -> impl Iterator<Item = Result<BackupVersion>> {
-        let history = self.machine.mvcc().pin_history();
-        let records = history.records().filter(|record| record.key() == key).cloned().collect();
-        self.with_values(records).map(|record| Ok(BackupVersion::of_record(&record?)))
+        self.view.history(key)
     }
 
     /// Returns the holders and waiters of all locks, semaphores and elections, by name and token.
     ///
     /// # Errors
     ///
-    /// [`is_corrupt`](Error::is_corrupt) if the value of a candidate is lost.
+    /// [`is_corrupt`](crate::Error::is_corrupt) if the value of a candidate is lost.
     pub fn locks(&self) -> Result<Vec<LockEntry>> {
-        let (machine, view) = (&self.machine, self.machine.mvcc().view());
-        let entries = machine
-            .leased_keys()
-            .filter_map(|key| view.get(key))
-            .filter(is_entry_of_any_wait_queue);
-        let mut records: Vec<Record> = entries.map(|kv| kv.record().clone()).collect();
-        records.sort_by_key(Record::position);
-        records.dedup_by_key(|record| record.position());
-        let entries = self.with_values(records).map(|record| record.map(KeyValue::new));
-        let mut listed = Vec::new();
-        list_contenders(
-            entries.collect::<Result<_>>()?,
-            &mut |name, kind, is_holder, mut contender| {
-                let member = contender.member.and_then(|id| machine.members().get(id));
-                contender.member_name = member.map(|member| member.name.clone());
-                let client = machine.leases().get(contender.lease).map(|lease| lease.owner.clone());
-                let client = client.filter(|name| !name.is_empty());
-                listed.push(LockEntry { name: name.clone(), kind, is_holder, contender, client });
-            },
-        );
-        Ok(listed)
+        self.view.locks(&|lease| self.machine.leases().client_of(lease))
     }
 
     /// Returns the sizes of the keys in a range, by prefix, in order.
     ///
     /// The prefix of a key ends with its `depth`-th `/`, or with its last one if it has fewer.
     pub fn usage(&self, range: impl Into<KeyRange>, depth: usize) -> Vec<PrefixUsage> {
-        let (range, history) = (range.into(), self.machine.mvcc().pin_history());
-        let mut by_prefix: BTreeMap<&[u8], PrefixUsage> = BTreeMap::new();
-        for record in history.records().filter(|record| range.contains(record.key())) {
-            let ends = record.key().iter().zip(1..).filter(|(byte, _)| **byte == b'/');
-            let end = ends.take(depth).last().map_or(0, |(_, end)| end);
-            let usage = by_prefix.entry(&record.key()[..end]).or_default();
-            usage.versions += 1;
-            if self.is_live(record) {
-                usage.keys += 1;
-                usage.live_bytes += record.size() as u64;
-            } else {
-                usage.history_bytes += record.size() as u64;
-            }
-        }
-        let named =
-            |(prefix, usage)| PrefixUsage { prefix: Bytes::copy_from_slice(prefix), ..usage };
-        by_prefix.into_iter().map(named).collect()
+        // Only a range that starts at an empty key fails.
+        self.view.usage(&range.into(), depth).unwrap_or_default()
+    }
+
+    /// Calls `visit` with each result of a query, until it breaks.
+    ///
+    /// [`Admin::query`](crate::admin::Admin::query) has the same results for a running node.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the method with the name of the query.
+    pub fn query(
+        &self,
+        query: &StateQuery,
+        mut visit: impl FnMut(StateRow) -> ControlFlow<()>,
+    ) -> Result<()> {
+        self.view.query(query, &|lease| self.machine.leases().client_of(lease), &mut visit)
     }
 
     /// Returns the live keys in a range that differ in `other`, in order, at a revision of both.
@@ -237,57 +213,13 @@ impl StoredState {
         range: KeyRange,
         at: Option<Revision>,
     ) -> Result<impl Iterator<Item = KeyValue> + use<>> {
-        range.check()?;
-        let (pin, mut last) = (self.machine.reader().pin(at)?, None::<KeyValue>);
-        let chunks = std::iter::from_fn(move || {
-            let chunk = pin.chunk(&range, last.as_ref().map(KeyValue::key), CHUNK_KEYS);
-            let chunk = chunk.expect("nothing changes the store");
-            last = Some(chunk.last()?.clone());
-            Some(chunk)
-        });
-        Ok(chunks.flatten())
+        Ok(self.view.live(range, at)?.map(|kv| kv.expect("nothing changes the store")))
     }
 
     /// Returns whether a record is the newest version of a live key.
     pub(super) fn is_live(&self, record: &Record) -> bool {
         let newest = self.machine.mvcc().view().get(record.key());
         newest.is_some_and(|kv| kv.position() == record.position())
-    }
-
-    /// Returns the whole form of each record, or an error for it. The records must ascend.
-    pub(super) fn with_values(
-        &self,
-        records: Vec<Record>,
-    ) -> impl Iterator<Item = Result<Record>> + use<> {
-        let (files, history) = (self.files.clone(), self.machine.mvcc().files());
-        let mut in_backup = None;
-        let mut read = move |stub: &Record| -> Result<Option<Record>> {
-            let InspectedFiles::Backup(vfs, path) = &files else {
-                let (Some(history), mut records) = (&history, [stub.clone()]) else {
-                    return Ok(None);
-                };
-                history.read(&mut records, ReadPattern::Sequential)?;
-                return Ok(records.into_iter().next());
-            };
-            if in_backup.is_none() {
-                in_backup = Some(decode_sections(storage::read(&**vfs, path)?.1)?.1);
-            }
-            let is_before =
-                |it: &Result<Record>| it.as_ref().is_ok_and(|it| it.position() < stub.position());
-            let found = in_backup.iter_mut().flatten().find(|it| !is_before(it)).transpose()?;
-            Ok(found.and_then(|record| stub.with_value(record.as_bytes())))
-        };
-        records.into_iter().map(move |record| {
-            if !record.is_stub() {
-                return Ok(record);
-            }
-            let missing = || Error::corrupt("the files do not have it");
-            read(&record).and_then(|whole| whole.ok_or_else(missing)).map_err(|cause| {
-                let (key, revision) = (record.key().escape_ascii(), record.main());
-                let text = format!("cannot read the value of \"{key}\" at revision {revision}");
-                Error::new(cause.kind(), text).because(cause)
-            })
-        })
     }
 }
 

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::replay::replay;
-use super::{Damage, InspectedFiles, Inspector, StoredState};
+use super::{Damage, InspectedFiles, Inspector, StateView, StoredState};
+use crate::codec::impl_encode;
 use crate::error::{Error, Result};
 use crate::format::Format;
 use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
@@ -63,6 +64,7 @@ pub struct DirectoryStatus {
 
 /// A summary of a [`StoredState`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct StateStatus {
     /// The format of the cluster.
@@ -87,6 +89,7 @@ pub struct StateStatus {
 
 /// A member in a [`StateStatus`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct StoredMember {
     /// The id.
@@ -146,7 +149,12 @@ impl Inspector {
         }
         let status = StoredStatus { state: Some(StateStatus::new(&machine)), ..status };
         let (files, meter) = (self.files.clone(), Arc::clone(&self.meter));
-        Ok(StoredState { machine, status, salvages: self.options.salvages, meter, files })
+        let mut view = StateView::new(&machine)?;
+        if let InspectedFiles::Backup(vfs, path) = &files {
+            view.backup = Some((Arc::clone(vfs), path.clone()));
+        }
+        let salvages = self.options.salvages;
+        Ok(StoredState { machine, view, status, salvages, meter, files })
     }
 
     fn load(&self) -> Result<LoadedState> {
@@ -214,8 +222,13 @@ impl Inspector {
     }
 }
 
+impl_encode!(struct StateStatus {
+    format, applied, revision, compacted, keys, leases, live_bytes, history_bytes, members
+});
+impl_encode!(struct StoredMember { id, name, address, is_voter, version });
+
 impl StateStatus {
-    fn new(machine: &StateMachine) -> Self {
+    pub(crate) fn new(machine: &StateMachine) -> Self {
         let member = |member: &Member| StoredMember {
             id: member.id,
             name: member.name.clone(),

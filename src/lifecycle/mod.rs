@@ -5,7 +5,7 @@
 //! [`Output`]s. A hundred queued writes become one proposal, one append to each follower and one
 //! sync (group commit). An error from either call means that the node must halt.
 //!
-//! The core is in one [`Stage`]; `docs/life-of-a-member.md` has the diagram. It owns the
+//! The core is in one [`Stage`]; `docs/reference/life-of-a-member.md` has the diagram. It owns the
 //! [`NodeState`] in all stages, and a [`Replica`] while it is a member.
 //!
 //! | file | content |
@@ -40,6 +40,7 @@ use self::stage::{Stage, StageHandler};
 pub use self::status::CoreStatus;
 use self::timekeeper::Timekeeper;
 use self::view::NodeView;
+use crate::agent::WaitStage;
 use crate::entry::HardState;
 use crate::error::Result;
 use crate::format::Format;
@@ -375,6 +376,22 @@ impl NodeCore {
     /// Returns the best member to transfer the leadership to. `None` if this member does not lead.
     pub fn successor(&self) -> Option<NodeId> {
         successor(&self.node.cx, self.machine(), &self.stage.replica()?.consensus)
+    }
+
+    /// Returns what the next entry waits for, and so all pending writes.
+    pub fn wait_stage(&self) -> WaitStage {
+        let (machine, replica) = (&self.node.machine, self.stage.replica());
+        if self.has_unapplied() || machine.unfinished_since().is_some() {
+            WaitStage::Apply
+        } else if replica.is_some_and(|it| it.consensus.is_syncing(machine.applied().0.next())) {
+            WaitStage::Disk
+        } else {
+            WaitStage::Quorum
+        }
+    }
+
+    pub fn name(&self) -> &str {
+        &self.node.cx.settings.name
     }
 
     /// Returns whether committed entries are left for a later iteration.

@@ -104,6 +104,8 @@ pub enum MemberRole {
     Voter,
 }
 
+impl_encode!(enum MemberRole { 1: Invited, 2: Learner, 3: Standby, 4: Voter });
+
 impl fmt::Display for MemberRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
@@ -187,6 +189,11 @@ pub enum MemberState {
     /// The member was removed from the cluster, and the node has halted.
     Removed,
 }
+
+impl_encode!(enum MemberState {
+    1: Searching, 2: Founding, 3: Starting, 4: Joining, 5: Active, 6: Healing, 7: DataLost,
+    8: Removed
+});
 
 impl fmt::Display for MemberState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

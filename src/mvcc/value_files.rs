@@ -140,6 +140,11 @@ pub struct MissingValues {
 }
 
 impl MvccReader {
+    /// Returns the history files of the newest snapshot, if there is one.
+    pub fn files(&self) -> Option<Arc<dyn ValueFiles>> {
+        self.index.files.read().clone()
+    }
+
     /// Returns whether a read may have returned stubs. Call this after the read.
     pub fn may_have_stubs(&self) -> bool {
         self.index.has_stubs()

@@ -8,7 +8,7 @@ use crate::backend::{
 };
 use crate::error::Result;
 use crate::format::Format;
-use crate::ids::{NodeId, Term};
+use crate::ids::{LeaseId, NodeId, Term};
 use crate::lifecycle::NodeCore;
 use crate::managed_lease::LeaseReleases;
 use crate::mvcc::MvccReader;
@@ -164,5 +164,9 @@ impl LocalData for NodeShared {
 
     fn member_name(&self, member: NodeId) -> Option<String> {
         self.with_core(|core| Some(core.machine().members().get(member)?.name.clone()))
+    }
+
+    fn client_of(&self, lease: LeaseId) -> Option<String> {
+        self.with_core(|core| core.machine().leases().client_of(lease))
     }
 }

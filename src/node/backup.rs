@@ -1,6 +1,7 @@
 //! Backups: the whole state of a member in one file, from which a new cluster can start.
 //!
-//! Unlike a snapshot in a data directory, it contains the records itself (`docs/on-disk.md`).
+//! Unlike a snapshot in a data directory, it contains the records itself
+//! (`docs/internals/on-disk.md`).
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

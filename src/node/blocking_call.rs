@@ -35,7 +35,7 @@ enum BlockingCallState<T> {
 }
 
 impl<T: Send + 'static> BlockingCall<T> {
-    pub(super) fn new(run: impl FnOnce() -> Result<T> + Send + 'static) -> Self {
+    pub(crate) fn new(run: impl FnOnce() -> Result<T> + Send + 'static) -> Self {
         Self(BlockingCallState::New(Box::new(run)))
     }
 

@@ -12,7 +12,6 @@ use crate::backend::Backend;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
-use crate::remote::ClientServer;
 use crate::state_machine::StateSnapshot;
 use crate::transport::Transport;
 use crate::vfs::absolute;
@@ -21,6 +20,7 @@ use super::backup::Backup;
 use super::backup_reader::BackupReader;
 use super::blocking_call::BlockingCall;
 use super::halted::Halted;
+use super::node_ref::NodeRef;
 use super::shared::NodeShared;
 use super::snapshot_pace::SnapshotPace;
 use super::status::{StateHash, Status};
@@ -169,13 +169,6 @@ impl Node {
     /// Returns a handle to the data.
     pub fn store(&self) -> Store {
         Store::new(Arc::clone(&self.shared) as Arc<dyn Backend>)
-    }
-
-    /// Returns a server for [clients](crate::client): processes that are no members.
-    ///
-    /// Create one server for a node, and clone it: its limits apply to all its clients together.
-    pub fn client_server(&self) -> ClientServer {
-        ClientServer::new(Arc::clone(&self.shared) as Arc<dyn Backend>)
     }
 
     /// Returns a number that increases when the [attributes](Store::attributes) change here.
@@ -354,10 +347,9 @@ impl Node {
     /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
     ///   cause.
     pub fn backup_to(&self, writer: impl Write + Send + 'static) -> BlockingCall<Backup> {
-        let shared = Arc::clone(&self.shared);
+        let node = NodeRef::new(self);
         BlockingCall::new(move || {
-            let (snapshot, pace) = (shared.intact_snapshot()?, SnapshotPace::for_backup(&shared));
-            let stream = || Backup::stream(writer, &snapshot, || pace.pause());
+            let stream = || node.backup_to(writer);
             catch_unwind(AssertUnwindSafe(stream)).unwrap_or_else(|panic| {
                 let cause = io::Error::other(panic_text(&*panic));
                 Err(Error::io("a panic has ended the backup", cause))

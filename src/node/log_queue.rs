@@ -1,7 +1,7 @@
 //! The log queue: collects log writes, writes them in batches, and reports when they are durable.
 //!
 //! The thread that writes the log takes everything that is queued, and makes it durable with one
-//! sync. `docs/threads.md` describes which thread that is.
+//! sync. `docs/internals/threads.md` describes which thread that is.
 //!
 //! Invariant: one thread uses the log at a time, because it takes the log out of the queue
 //! meanwhile. Batches therefore reach the disk in the order in which the core requested them,

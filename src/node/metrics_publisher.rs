@@ -4,7 +4,8 @@
 //! metrics to the recorder of the application, without holding a lock. The application can install
 //! the recorder while nodes are running.
 //!
-//! The tables below define the names. `docs/metrics.md` contains the same tables for users.
+//! The tables below define the names. `docs/reference/metrics.md` contains the same tables for
+//! users.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;

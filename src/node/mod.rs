@@ -1,8 +1,8 @@
 //! A running node: its threads, its clock and the state that they share.
 //!
 //! `driver/` defines what an iteration of the event loop does and what is written. This module
-//! decides on which thread that happens, and when. `docs/threads.md` describes the threads, the
-//! locks and the limits of the queues.
+//! decides on which thread that happens, and when. `docs/internals/threads.md` describes the
+//! threads, the locks and the limits of the queues.
 //!
 //! Invariants:
 //! * One thread runs the event loop at a time, one thread writes the log at a time, and no thread
@@ -30,6 +30,7 @@ mod local_network;
 mod log_queue;
 #[cfg(feature = "metrics")]
 mod metrics_publisher;
+mod node_ref;
 mod park;
 mod receiver;
 mod shared;
@@ -42,12 +43,14 @@ pub use self::backup::Backup;
 pub use self::backup_reader::BackupReader;
 pub use self::blocking_call::BlockingCall;
 pub use self::client_thread::connect;
+pub(crate) use self::clock::NodeClock;
 pub use self::halted::Halted;
 pub use self::handle::Node;
 #[cfg(feature = "test-util")]
 pub use self::local_cluster::LocalCluster;
 pub use self::local_connector::LocalConnector;
 pub use self::local_network::{LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Outage};
+pub(crate) use self::node_ref::NodeRef;
 pub use self::status::{
     CheckStatus, DiskStatus, RaftStatus, Role, StateHash, Status, StoreStatus, TrafficStatus,
 };

@@ -1,6 +1,7 @@
 //! The state that a node's threads and its callers' threads share, and the event loop.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -64,6 +65,7 @@ pub(super) struct NodeShared {
     pub(super) max_message_bytes: usize,
     /// The name from the configuration.
     pub(super) name: String,
+    pub(super) data_dir: PathBuf,
     pub(super) clock: NodeClock,
     pub(super) limits: Limits,
     /// The duration after which an unfinished log sync counts as a slow disk.
@@ -79,7 +81,8 @@ pub(super) struct NodeShared {
     pub(super) snapshot_jobs: Sender<Option<Output>>,
     pub(super) value_reads: ValueReadQueue,
     pub(super) snapshots: SnapshotStore,
-    /// Held while a backup is written, because all backups use the same temporary file name.
+    /// Held while a backup is written or uploaded, because all backups use the same temporary file
+    /// name.
     pub(super) backup_lock: Mutex<()>,
     pub(super) reader: MvccReader,
     pub(super) attributes_version: AttributesVersion,
@@ -180,6 +183,7 @@ impl NodeShared {
             ids: Arc::default(),
             max_message_bytes: config.max_message_bytes,
             name: config.name,
+            data_dir: config.data_dir,
             clock,
             limits: opened.limits,
             slow_disk_timeout: opened.slow_disk_timeout,

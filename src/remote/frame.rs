@@ -22,7 +22,7 @@ use crate::state_machine::txn::MAX_DEPTH;
 pub(super) const FRAME_OVERHEAD_BYTES: usize = 256;
 
 /// The size of the largest frame of any member: an event with two of the largest values.
-pub(super) const MAX_MEMBER_FRAME_BYTES: usize = 2 * MAX_REQUEST_BYTES + (2 << 20);
+pub const MAX_MEMBER_FRAME_BYTES: usize = 2 * MAX_REQUEST_BYTES + (2 << 20);
 
 /// The number of reads that a client has in flight. Its writes have their own window.
 pub(super) const MAX_READS: usize = 256;
@@ -75,6 +75,10 @@ pub enum ClientFrame {
     Cancel {
         id: u64,
     },
+    /// The first frame of an administrator, in place of `Hello`. `admin/frame.rs` has the others.
+    Administer {
+        formats: FormatRange,
+    },
 }
 
 impl_encode!(enum ClientFrame {
@@ -86,6 +90,7 @@ impl_encode!(enum ClientFrame {
     6: Watch { id, range, from, filter, include_prev },
     7: Pull { id },
     8: Cancel { id },
+    9: Administer { formats },
 });
 
 /// Identifies a link in the reports about its client (`server/presence.rs`).
@@ -201,6 +206,7 @@ impl Encode for Response {
             Self::Hash(hash) => put(9, hash, out),
             Self::MemberNames(names) => put(10, names, out),
             Self::Clock(now) => put(11, now, out),
+            Self::ClientNames(names) => put(12, names, out),
             Self::Lease(_)
             | Self::Opened(_)
             | Self::Pinned(_)
@@ -227,6 +233,7 @@ impl Encode for Response {
             9 => Encode::decode_from(reader, what).map(Self::Hash),
             10 => Encode::decode_from(reader, what).map(Self::MemberNames),
             11 => Encode::decode_from(reader, what).map(Self::Clock),
+            12 => Encode::decode_from(reader, what).map(Self::ClientNames),
             _ => Err(Malformed { what }),
         }
     }

@@ -74,7 +74,7 @@ pub struct Link {
 }
 
 /// The end of a link on a client or on a member. See [`Link`] for the methods.
-pub(super) trait LinkEnd: Send {
+pub(crate) trait LinkEnd: Send {
     fn receive(&mut self, bytes: &[u8]);
     fn wants_input(&self) -> bool;
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>>;
@@ -82,23 +82,28 @@ pub(super) trait LinkEnd: Send {
     fn election_timeout(&self) -> Duration;
     fn fail(&mut self, failure: LinkFailure);
     fn report_closed(&mut self) {}
+
+    /// Returns the end that continues the link in place of this one, after `poll_output`.
+    fn take_successor(&mut self) -> Option<Box<dyn LinkEnd>> {
+        None
+    }
 }
 
 /// Why a link has ended.
-pub(super) struct LinkFailure {
-    pub(super) reason: String,
+pub(crate) struct LinkFailure {
+    pub(crate) reason: String,
     /// Whether the same member will end the next link for the same reason.
     pub(super) is_refusal: bool,
 }
 
 impl LinkFailure {
-    pub(super) fn temporary(reason: impl fmt::Display) -> Self {
+    pub(crate) fn temporary(reason: impl fmt::Display) -> Self {
         Self { reason: reason.to_string(), is_refusal: false }
     }
 }
 
 impl Link {
-    pub(super) fn new(end: impl LinkEnd + 'static) -> Self {
+    pub(crate) fn new(end: impl LinkEnd + 'static) -> Self {
         Self { end: Some(Box::new(end)), position: 0 }
     }
 
@@ -134,7 +139,14 @@ impl Link {
     /// peer that does not read. Continue to read meanwhile, and call
     /// [`poll_closed`](Self::poll_closed).
     pub fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        self.call(|end| end.poll_output(context)).unwrap_or(Poll::Ready(None))
+        match self.call(|end| (end.poll_output(context), end.take_successor())) {
+            Some((_, Some(successor))) => {
+                self.end = Some(successor);
+                self.poll_output(context)
+            }
+            Some((output, None)) => output,
+            None => Poll::Ready(None),
+        }
     }
 
     /// Waits until the library has given up the link.

@@ -29,9 +29,13 @@ mod stream;
 #[cfg(any(test, feature = "internals"))]
 pub use self::client::ClientTick;
 pub use self::client::{Client, ClientHost};
+pub use self::frame::{ClientFrame, MAX_MEMBER_FRAME_BYTES, MemberFrame, MemberMessage};
 #[cfg(any(test, feature = "internals"))]
-pub use self::frame::{ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite};
+pub use self::frame::{LinkIdentity, RelayedWrite};
 pub use self::link::{Connector, Link};
+pub(crate) use self::link::{LinkEnd, LinkFailure};
 pub use self::server::ClientServer;
+pub(crate) use self::server::{AdminAcceptor, log_administration};
 #[cfg(any(test, feature = "internals"))]
-pub use self::stream::{ACKNOWLEDGE_ALL, LinkStream, MAX_WINDOW_BYTES, whole_frame};
+pub use self::stream::{ACKNOWLEDGE_ALL, whole_frame};
+pub use self::stream::{LinkStream, MAX_WINDOW_BYTES};

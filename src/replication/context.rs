@@ -276,8 +276,9 @@ impl Context {
 
     /// Logs an event with the id of the cluster and the name of this member.
     ///
-    /// An event reports a change of state, never a single request. `docs/metrics.md` lists them.
-    /// Several nodes can run in one process, so each event names its cluster and its member.
+    /// An event reports a change of state, never a single request. `docs/reference/metrics.md`
+    /// lists them. Several nodes can run in one process, so each event names its cluster and its
+    /// member.
     pub fn report(&self, event: impl FnOnce(ClusterId, String) + 'static) {
         let cluster = self.peers.address.cluster;
         let member = self.settings.name.clone();

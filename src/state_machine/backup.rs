@@ -192,6 +192,10 @@ pub struct BackupVersion {
     pub lease: LeaseId,
 }
 
+crate::codec::impl_encode!(struct BackupVersion {
+    key, value, create_revision, mod_revision, sub_revision, version, lease
+});
+
 impl BackupVersion {
     /// Returns whether this change deletes the key.
     pub fn is_deletion(&self) -> bool {

@@ -189,6 +189,12 @@ impl LeaseTable {
         self.by_id.is_empty()
     }
 
+    /// Returns the name of the client that has granted a lease, unless a member has.
+    pub fn client_of(&self, id: LeaseId) -> Option<String> {
+        let owner = Some(&self.get(id)?.owner).filter(|name| !name.is_empty())?;
+        Some(String::from_utf8_lossy(owner).into_owned())
+    }
+
     pub fn get(&self, id: LeaseId) -> Option<&Lease> {
         self.by_id.get(&id)
     }

@@ -298,7 +298,8 @@ impl StateMachine {
     ///
     /// # Errors
     ///
-    /// Fails if the sections violate a rule of `docs/on-disk.md`, or were not taken at `metadata`.
+    /// Fails if the sections violate a rule of `docs/internals/on-disk.md`, or were not taken at
+    /// `metadata`.
     #[cfg(any(test, feature = "internals"))]
     pub fn restore(
         sections: impl Iterator<Item = Result<Section>>,

@@ -9,7 +9,7 @@
 //!
 //! A backup has the records, without those that are compacted. The snapshot of a member has none,
 //! because they are in its history files. The stream is cut into sections of [`MAX_SECTION_BYTES`],
-//! at any place. `docs/on-disk.md` describes the content.
+//! at any place. `docs/internals/on-disk.md` describes the content.
 //!
 //! Taking a snapshot encodes the head, which is small, and copies one reference per block of
 //! history. The records are serialized when the sections are read, on the thread that reads them,

@@ -259,6 +259,9 @@ pub fn open_with_entries(
     Ok(opened)
 }
 
+/// The file in the data directory with the backup that an administrator uploads.
+pub const UPLOAD_FILE: &str = "upload";
+
 /// The data directory and the log directory, both locked.
 pub struct LockedDirs {
     vfs: Arc<dyn Vfs>,
@@ -286,6 +289,10 @@ impl LockedDirs {
             SnapshotStore::new(Arc::clone(&vfs), snapshot_dir.clone(), options.max_snapshots);
         let dirs = Self { vfs, options, snapshot_dir, snapshots, lock };
         dirs.finish_setting_aside()?;
+        let upload = dirs.options.data_dir.join(UPLOAD_FILE);
+        if list(&*dirs.vfs, &dirs.options.data_dir)?.iter().any(|name| name == UPLOAD_FILE) {
+            dirs.vfs.remove(&upload).map_err(io_context("remove", &upload))?;
+        }
         Ok(dirs)
     }
 

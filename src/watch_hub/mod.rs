@@ -3,8 +3,8 @@
 //! A watcher is only a cursor: it has delivered exactly the events of its range that are before its
 //! cursor, in whole revisions. The store keeps all changes, ordered by revision and by
 //! key (`mvcc`). The watcher reads on from its cursor when its consumer requests the next batch, on
-//! the consumer's thread. So no writer waits for a slow consumer. `docs/life-of-an-event.md`
-//! follows an event through this module.
+//! the consumer's thread. So no writer waits for a slow consumer.
+//! `docs/internals/life-of-an-event.md` follows an event through this module.
 //!
 //! ```text
 //!               cursor                       matched           published

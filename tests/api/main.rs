@@ -12,6 +12,7 @@
 )]
 
 mod access;
+mod administration;
 mod attributes;
 mod autopilot;
 mod backup_contents;
@@ -62,6 +63,7 @@ mod replicas;
 mod schedules;
 mod searching;
 mod shards;
+mod slow_calls;
 mod startup;
 mod stored_files;
 mod stored_jobs;

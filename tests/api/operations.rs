@@ -1,4 +1,4 @@
-//! The recipes of `docs/operations.md`, and tests that run them.
+//! The procedures of `docs/guides/operations.md` and `docs/guides/backups.md`, and their tests.
 //!
 //! The page quotes the functions up to the first test. `tests/tidy/quotes.rs` compares the copies.
 

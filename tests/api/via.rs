@@ -40,7 +40,11 @@ impl Via {
     pub(crate) fn store(self, cluster: &LocalCluster, member: usize) -> Store {
         match self {
             Self::Node => cluster.store_at(member),
-            Self::Client => cluster.connect(&[member], &format!("client-{member}"), Access::all()),
+            Self::Client => cluster.connect(
+                &[member],
+                &format!("client-{member}"),
+                Access::all().administration(),
+            ),
         }
     }
 

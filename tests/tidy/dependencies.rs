@@ -94,6 +94,21 @@ const MODULES: &[(&str, &[&str])] = &[
             "node",
         ],
     ),
+    (
+        "admin",
+        &[
+            "base",
+            "mvcc",
+            "state_machine",
+            "backend",
+            "agent",
+            "api",
+            "coordination",
+            "remote",
+            "node",
+            "inspect",
+        ],
+    ),
 ];
 
 /// The modules that form `base`.
@@ -170,6 +185,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/node/clock.rs",
             "crates/quorate-sim/src/local_clock.rs",
             "crates/quorate-tcp/src/frames.rs",
+            "crates/quorate-tcp/src/http/mod.rs",
             "crates/quorate-tcp/src/logging.rs",
             "crates/quorate-tcp/src/outgoing.rs",
         ],
@@ -221,6 +237,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/api/direct_reads.rs",
             "src/backend/",
             "src/remote/server/link.rs",
+            "src/remote/server/relay.rs",
             "crates/quorate-sim/src/",
         ],
         "only direct reads distinguish a node from a client; use a Lookup or a method of Backend",

@@ -1,4 +1,4 @@
-//! Checks that `docs/metrics.md` lists every log event that an operator can see.
+//! Checks that `docs/reference/metrics.md` lists every log event that an operator can see.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use super::source::{SourceFile, SourceTree, line_of, occurrences};
 use super::{assert_error, assert_no_errors};
 
 /// The page with the table of log events. Each row begins with the level and the message.
-const PAGE: &str = "docs/metrics.md";
+const PAGE: &str = "docs/reference/metrics.md";
 
 const LEVELS: [&str; 3] = ["info", "warn", "error"];
 
@@ -74,7 +74,10 @@ fn a_missing_or_outdated_row_is_detected() {
     let code = "fn f() {\n    tracing::warn!(%a, b = f(c), \"the disk is slow\");\n}\n";
     let check = |page| check_log_events(&SourceTree::of(&[("src/a.rs", code), (PAGE, page)]));
     assert_no_errors(&check("| level | event | fields |\n| warn | the disk is slow | `a` |\n"));
-    assert_error(&check(""), "src/a.rs:2: docs/metrics.md has no row | warn | the disk is slow |");
+    assert_error(
+        &check(""),
+        "src/a.rs:2: docs/reference/metrics.md has no row | warn | the disk is slow |",
+    );
     let outdated = "| warn | the disk is slow | |\n| info | the disk is fast | |\n";
     assert_error(&check(outdated), "no code logs this event: | info | the disk is fast |");
     assert_no_errors(&check_log_events(&SourceTree::of(&[(

@@ -7,10 +7,10 @@ use super::source::{SourceTree, line_of};
 use super::{assert_error, assert_no_errors};
 
 /// The page that defines the rules. The id of a rule is in bold there.
-const RULES: &str = "docs/semantics.md";
+const RULES: &str = "docs/reference/semantics.md";
 
 /// The page whose table rows begin with the ids of rules that differ from etcd on purpose.
-const DIFFERENCES: &str = "docs/differences-from-etcd.md";
+const DIFFERENCES: &str = "docs/reference/differences-from-etcd.md";
 
 /// Rules without a test, with the reason. A pattern such as `WAT-*` covers a whole family.
 const UNTESTED_RULES: &[(&str, &str)] = &[
@@ -341,7 +341,10 @@ fn a_rule_without_a_test_is_detected() {
         )
     };
     assert_error(&with("// DM-1", &[]), "DM-2: no test");
-    assert_error(&with("// DM-1 DM-2 DM-3", &[]), "a.rs:1: docs/semantics.md does not define DM-3");
+    assert_error(
+        &with("// DM-1 DM-2 DM-3", &[]),
+        "a.rs:1: docs/reference/semantics.md does not define DM-3",
+    );
     assert_no_errors(&with("// DM-1", &[("DM-2", "later")]));
     assert_no_errors(&with("// DM-1", &[("DM-*", "later")]));
     assert_error(

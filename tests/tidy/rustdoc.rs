@@ -6,8 +6,11 @@ use super::{assert_error, assert_no_errors};
 /// The file that includes the guides in the documentation of the library.
 const GUIDES: &str = "src/guides.rs";
 
-/// The index of the pages. The pages above its row "for contributors" are for users.
+/// The index of the pages.
 const INDEX: &str = "docs/README.md";
+
+/// The folders in `docs/` with the pages for users.
+const USER_FOLDERS: [&str; 3] = ["", "guides/", "reference/"];
 
 /// Pages for users that are not guides, with the reason.
 const REPORTS: &[(&str, &str)] = &[
@@ -15,18 +18,19 @@ const REPORTS: &[(&str, &str)] = &[
     ("performance", "it reports measurements, with images and scripts in the repository"),
 ];
 
-/// Returns the first path in the repository that a line names.
+/// Returns the first path in the repository that a line names. The tutorial's files are not there.
 fn repository_path(line: &str) -> Option<&str> {
     const FOLDERS: &[&str] =
         &["src/", "docs/", "tests/", "examples/", "crates/", "tools/", "deploy/", "findings/"];
     let words = line.split(|c: char| !c.is_ascii_alphanumeric() && !"_-./:".contains(c));
     words.map(|word| word.trim_matches(['.', '/', ':'])).find(|word| {
-        let is_file = [".md", ".rs"].iter().any(|end| word.ends_with(end)) && *word != "docs.rs";
+        let is_file = [".md", ".rs"].iter().any(|end| word.ends_with(end))
+            && !["docs.rs", "main.rs", "worker.rs"].contains(word);
         !word.contains("://") && (is_file || FOLDERS.iter().any(|folder| word.starts_with(folder)))
     })
 }
 
-/// Returns the page of each guide, followed by its anchors.
+/// Returns the folder and the page of each guide, followed by its anchors.
 fn guides(tree: &SourceTree) -> Vec<Vec<&str>> {
     let (_, list) = tree.get(GUIDES).unwrap().text.split_once("\nguides! {").unwrap();
     let rows = list.split(';').map(|row| row.split('"').skip(1).step_by(2).collect::<Vec<_>>());
@@ -43,37 +47,37 @@ fn has_anchor(page: &str, anchor: &str) -> bool {
 fn check_guides(tree: &SourceTree, reports: &[(&str, &str)]) -> Vec<String> {
     let guides = guides(tree);
     let index = &tree.get(INDEX).unwrap().text;
-    let (for_users, for_contributors) = index.split_once("for contributors").unwrap();
     let mut errors = Vec::new();
     let mut labels = Vec::new();
     for guide in &guides {
-        labels.push(guide[0].to_string());
-        labels.extend(guide[1..].iter().map(|anchor| format!("{}#{anchor}", guide[0])));
+        labels.push((guide[0], guide[1].to_string()));
+        labels.extend(guide[2..].iter().map(|it| (guide[0], format!("{}#{it}", guide[1]))));
     }
-    for file in &tree.0 {
-        let name = file.path.strip_prefix("docs/").and_then(|name| name.strip_suffix(".md"));
-        let Some(name) = name.filter(|name| !name.contains('/') && file.path != INDEX) else {
-            continue;
-        };
-        let link = format!("]({name}.md)");
-        if let Some(guide) = guides.iter().find(|guide| guide[0] == name) {
-            let gone = guide[1..].iter().filter(|anchor| !has_anchor(&file.text, anchor));
+    for file in tree.0.iter().filter(|file| file.path != INDEX) {
+        let page = file.path.strip_prefix("docs/").and_then(|name| name.strip_suffix(".md"));
+        let Some(page) = page.filter(|page| !page.starts_with("decisions/")) else { continue };
+        let (folder, name) = page.split_at(page.find('/').map_or(0, |at| at + 1));
+        if !index.contains(&format!("]({page}.md)")) {
+            errors.push(format!("{}: list it in {INDEX}", file.path));
+        }
+        if let Some(guide) = guides.iter().find(|guide| guide[..2] == [folder, name]) {
+            let gone = guide[2..].iter().filter(|anchor| !has_anchor(&file.text, anchor));
             errors.extend(gone.map(|anchor| format!("{}: no heading for #{anchor}", file.path)));
-            errors.extend(check_guide(file, &labels));
-        } else if (for_users.contains(&link) || !for_contributors.contains(&link))
-            && !reports.iter().any(|(report, _)| *report == name)
-        {
-            errors.push(format!("{}: add it to {GUIDES}, or list it for contributors", file.path));
+            errors.extend(check_guide(file, folder, &labels));
+        } else if USER_FOLDERS.contains(&folder) && !reports.iter().any(|it| it.0 == name) {
+            errors.push(format!("{}: add it to {GUIDES}, or move it to internals", file.path));
         }
     }
     errors
 }
 
 /// Checks that each link of a guide works in the repository and in rustdoc.
-fn check_guide(file: &SourceFile, labels: &[String]) -> Vec<String> {
-    let definition = |label: &str| {
+fn check_guide(file: &SourceFile, folder: &str, labels: &[(&str, String)]) -> Vec<String> {
+    let definition = |(target, label): &(&str, String)| {
         let (page, anchor) = label.split_at(label.find('#').unwrap_or(label.len()));
-        format!("[{label}]: {page}.md{anchor}")
+        let up = if folder.is_empty() { "" } else { "../" };
+        let path = if *target == folder { String::new() } else { format!("{up}{target}") };
+        format!("[{label}]: {path}{page}.md{anchor}")
     };
     let mut errors = Vec::new();
     let mut fenced = false;
@@ -96,10 +100,10 @@ fn check_guide(file: &SourceFile, labels: &[String]) -> Vec<String> {
             }
         }
         for label in prose.split("][").skip(1).filter_map(|rest| rest.split(']').next()) {
-            if !labels.iter().any(|known| known == label) {
-                report(format!("add {label} to {GUIDES}"));
-            } else if !file.text.lines().any(|line| line == definition(label)) {
-                report(format!("end the page with `{}`", definition(label)));
+            match labels.iter().find(|known| known.1 == label).map(definition) {
+                None => report(format!("add {label} to {GUIDES}")),
+                Some(wanted) if file.text.lines().any(|line| line == wanted) => {}
+                Some(wanted) => report(format!("end the page with `{wanted}`")),
             }
         }
     }
@@ -181,14 +185,14 @@ fn public_documentation_names_no_path_in_the_repository() {
 #[test]
 fn a_missing_guide_or_a_dead_link_is_detected() {
     let with = |path, text| {
-        let list = (GUIDES, "\nguides! {\n a \"a\" \"b-c\";\n}");
-        let index = (INDEX, "[a](a.md) [u](u.md) for contributors [c](c.md)");
+        let list = (GUIDES, "\nguides! {\n a \"\" \"a\" \"b-c\";\n}");
+        let index = (INDEX, "[a](a.md) [u](guides/u.md) [c](internals/c.md)");
         let page = ("docs/a.md", "## B c");
         check_guides(&SourceTree::of(&[list, index, page, (path, text)]), &[])
     };
-    assert_no_errors(&with("docs/c.md", "`src/a.rs`"));
-    assert_error(&with("docs/u.md", ""), "add it to");
-    assert_error(&with("docs/new.md", ""), "add it to");
+    assert_no_errors(&with("docs/internals/c.md", "`src/a.rs`"));
+    assert_error(&with("docs/guides/u.md", ""), "add it to");
+    assert_error(&with("docs/internals/new.md", ""), "list it in");
     assert_no_errors(&with("docs/a.md", "# B c\n[x][a#b-c] [y](#b-c)\n[a#b-c]: a.md#b-c"));
     assert_error(&with("docs/a.md", "# B"), "no heading for #b-c");
     assert_error(&with("docs/a.md", "# B c\n[x](a.md)"), "cannot open a.md");

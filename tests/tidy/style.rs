@@ -34,6 +34,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
         "it sends writes at a fixed rate, and waits for the last events",
     ),
     ("crates/quorate-tcp/src/incoming.rs", "it waits until there are free file descriptors"),
+    ("crates/quorate-tcp/src/http/listener.rs", "it waits until there are free file descriptors"),
     ("crates/quorate-tcp/src/clients/port.rs", "it waits until there are free file descriptors"),
     ("crates/quorate-tcp/examples/scheduler/service.rs", "its work takes time"),
     ("crates/quorate-etcd/src/server/open.rs", "a sole founder listens for a fixed time"),

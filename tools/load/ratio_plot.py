@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""ratio_plot.py: draws the plots of docs/performance.md and the README from its tables.
+"""ratio_plot.py: draws the plots of docs/reference/performance.md and the README from its tables.
 
 Run it in the root of the repository after the tables have changed. Requires matplotlib.
 """
@@ -11,7 +11,7 @@ import matplotlib
 matplotlib.use("svg")
 from matplotlib import pyplot
 
-PAGE, IMAGE = "docs/performance.md", "docs/images/ratios-to-etcd.svg"
+PAGE, IMAGE = "docs/reference/performance.md", "docs/images/ratios-to-etcd.svg"
 PUTS_IMAGE = "docs/images/puts-by-callers.svg"
 SECTIONS = {"One member": "#9ecae1", "Three members": "#2171b5"}
 # The label of each pair of bars, and the first two cells of its row.

@@ -2,63 +2,169 @@
 
 use std::path::PathBuf;
 
-use clap::{Arg, ArgAction, Command, value_parser};
-use quorate::ClusterId;
+use clap::{Arg, ArgAction, ArgGroup, Command, value_parser};
+use clap_complete::Shell;
+use quorate::{ClusterId, LeaseId};
 
 use crate::text::parse_key;
 
 const NOTES: &str = "PATH is the data directory of a stopped member, or a backup file. No command \
-changes it.\nIn a key, \\xNN is any byte, and \\\\ is a backslash.\n\nExit code: 0 for success; 1 \
-for damage, a difference or a missing key; 2 for other errors.";
+changes it.\nWithout PATH, a command uses the cluster at --endpoints.\nIn a key or a value, \\xNN \
+is any byte, and \\\\ is a backslash.\n\nExit code: 0 for success; 1 for damage, an alarm, a \
+difference or something missing; 3 if the\nclient lacks a right; 4 if the cluster is unavailable; \
+5 if a change may have taken effect;\n2 for other errors.";
 
 pub(crate) fn command() -> Command {
-    let key = || Arg::new("key").value_name("KEY").required(true).value_parser(parse_key);
-    let revision = || number("revision", "Reads this revision instead of the newest");
-    let depth = option("depth", "N", "The number of slashes in a prefix");
-    let commands = [
-        reads_files("status", "Describes the member, its log and its state"),
-        reads_files("verify", "Checks every checksum, and lists the damaged places"),
-        reads_state("keys", "Lists the live keys").args(range()).arg(revision()),
-        reads_state("get", "Prints a key and its value").args([
-            key(),
-            revision(),
-            flag("raw", "Prints only the value, and all of it"),
-        ]),
-        reads_state("history", "Lists the versions of a key").arg(key()),
-        reads_state("locks", "Lists the holders and waiters of locks, semaphores and elections"),
-        reads_state("usage", "Sums up the sizes of the keys by prefix")
-            .args(range())
-            .arg(depth.value_parser(value_parser!(usize)).default_value("1")),
-        reads_files("log", "Lists the entries of the log")
-            .args([number("from", "The first index"), number("to", "The last index")]),
-        reads_state("diff", "Lists the keys that differ between PATH and OTHER")
-            .arg(path("other", "OTHER", "Another data directory or backup"))
-            .args(directory_options("other-wal-dir", "other-aside", "OTHER"))
-            .args(range())
-            .arg(revision()),
-        reads_state("backup", "Rescues the data of a stopped member into the new file OUTPUT")
-            .arg(path("output", "OUTPUT", "The backup file to create")),
-    ];
+    let shell = Arg::new("shell").required(true).value_parser(value_parser!(Shell));
     Command::new("quorate")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("Inspects the data directory of a stopped member of quorate, or a backup")
+        .about("Shows and steers a cluster of quorate, and inspects stopped members and backups")
         .after_help(NOTES)
         .subcommand_required(true)
         .arg_required_else_help(true)
         .arg(flag("json", "Prints one JSON object on each line").global(true))
-        .subcommands(commands)
+        .arg(flag("yes", "Does not ask before it destroys something").short('y').global(true))
+        .args(cluster_options().map(|it| it.global(true).help_heading("Cluster")))
+        .subcommands(reading_commands())
+        .subcommands(cluster_commands())
+        .subcommands(file_commands())
+        .subcommand(Command::new("completions").about("Prints completions for a shell").arg(shell))
+}
+
+fn cluster_options() -> [Arg; 7] {
+    let file = |name, help| option(name, "FILE", help).value_parser(value_parser!(PathBuf));
+    [
+        option("endpoints", "HOST:PORT,..", "The members' ports for clients")
+            .value_delimiter(',')
+            .env("QUORATE_ENDPOINTS"),
+        file("tls-ca", "The certificate of the members' authority").env("QUORATE_TLS_CA"),
+        file("tls-cert", "The certificate of this client").env("QUORATE_TLS_CERT"),
+        file("tls-key", "The key of this client").env("QUORATE_TLS_KEY"),
+        flag("no-tls", "Connects to ports without TLS"),
+        option("node", "NAME", "Sends a request that needs no quorum to this node"),
+        option("timeout", "SECONDS", "How long to wait for the cluster")
+            .value_parser(value_parser!(u64).range(2..=86_400))
+            .default_value("10"),
+    ]
+}
+
+/// Returns the commands that read a directory, a backup or a cluster.
+fn reading_commands() -> [Command; 7] {
+    let depth = option("depth", "N", "The number of slashes in a prefix");
+    [
+        reads_files("status", "Describes the members, the state and the alarms"),
+        reads_state("keys", "Lists the live keys").args(range()).arg(revision()),
+        reads_state("get", "Prints a key and its value").args([
+            key().required(true),
+            revision(),
+            flag("raw", "Prints only the value, and all of it"),
+        ]),
+        reads_state("history", "Lists the versions of a key").arg(key().required(true)),
+        reads_state("locks", "Lists the holders and waiters of locks, semaphores and elections"),
+        reads_state("usage", "Sums up the sizes of the keys by prefix")
+            .args(range())
+            .arg(depth.value_parser(value_parser!(usize)).default_value("1")),
+        reads_state("backup", "Writes a backup to the new file OUTPUT")
+            .arg(path("output", "OUTPUT", "The backup file to create").required(true)),
+    ]
+    .map(|command| {
+        let has_second = command.get_positionals().count() > 1;
+        command.allow_missing_positional(has_second)
+    })
+}
+
+fn file_commands() -> [Command; 3] {
+    [
+        reads_files("verify", "Checks every checksum of PATH, and lists the damaged places"),
+        reads_files("log", "Lists the entries of the log of PATH")
+            .args([number("from", "The first index"), number("to", "The last index")]),
+        reads_state("diff", "Lists the keys that differ between PATH and OTHER")
+            .arg(path("other", "OTHER", "Another data directory or backup").required(true))
+            .args(directory_options("other-wal-dir", "other-aside", "OTHER"))
+            .args(range())
+            .arg(revision()),
+    ]
+    .map(|command| command.mut_arg("path", |path| path.required(true).index(1)))
+    .map(|command| match command.get_name() {
+        "diff" => command.mut_arg("other", |other| other.index(2)),
+        _ => command,
+    })
+}
+
+fn cluster_commands() -> [Command; 9] {
+    let value = Arg::new("value").value_name("VALUE").help("[default: the standard input]");
+    let keys = || range().map(|it| it.conflicts_with("key"));
+    let selection = ArgGroup::new("keys").args(["key", "prefix", "start", "end"]).multiple(true);
+    let backup = option("from", "FILE", "Uploads this backup, and starts with its data");
+    let lease = Arg::new("lease").value_name("LEASE").help("The id, as `locks` prints it");
+    [
+        Command::new("put")
+            .about("Writes a key")
+            .args([key().required(true), value.value_parser(parse_key)]),
+        Command::new("delete")
+            .about("Deletes a key, or a range of keys")
+            .arg(key())
+            .args(keys())
+            .group(selection.required(true)),
+        Command::new("watch")
+            .about("Prints the changes of a key, of a range, or of all keys")
+            .args([key(), number("revision", "Begins at this revision")])
+            .args(keys()),
+        members(),
+        Command::new("found")
+            .about("Lets one empty node found a cluster: once in the life of the cluster")
+            .arg(backup.value_parser(value_parser!(PathBuf))),
+        queues(),
+        Command::new("schedules").about("Lists the schedules"),
+        Command::new("shards").about("Lists the shards of each worker"),
+        Command::new("revoke")
+            .about("Ends a session, which releases its locks and claims")
+            .arg(lease.required(true).value_parser(str::parse::<LeaseId>)),
+    ]
+}
+
+fn members() -> Command {
+    let member = || Arg::new("member").value_name("MEMBER").help("A name or an id").required(true);
+    let count = Arg::new("count").value_name("N").required(true).value_parser(value_parser!(usize));
+    Command::new("members").about("Lists or changes the members").subcommands([
+        Command::new("list").about("Lists the members; the default"),
+        Command::new("remove").about("Removes a member").arg(member()),
+        Command::new("set-voters").about("Sets the number of voters").arg(count),
+        Command::new("transfer").about("Makes a voter the leader").arg(member()),
+    ])
+}
+
+fn queues() -> Command {
+    let of_queue = |name, about| {
+        let queue = Arg::new("queue").value_name("QUEUE").required(true);
+        let scope = option("scope", "PREFIX", "The scope of the queue");
+        Command::new(name).about(about).args([queue, scope].map(|it| it.value_parser(parse_key)))
+    };
+    let of_dead_jobs = |name, about| {
+        let ids = Arg::new("ids").value_name("ID").num_args(1..).required_unless_present("all");
+        of_queue(name, about).args([ids, flag("all", "All dead jobs").conflicts_with("ids")])
+    };
+    let state = option("state", "STATE", "Only the jobs in this state");
+    Command::new("queues").about("Shows the queues, or handles dead jobs").subcommands([
+        Command::new("counts").about("Counts the jobs of each queue; the default"),
+        of_queue("list", "Lists the jobs of a queue, with their errors and their clients")
+            .arg(state.value_parser(["ready", "claimed", "delayed", "dead"])),
+        of_dead_jobs("retry", "Makes dead jobs ready again"),
+        of_dead_jobs("delete", "Deletes dead jobs"),
+    ])
 }
 
 fn reads_files(name: &'static str, about: &'static str) -> Command {
     let input = path("path", "PATH", "The data directory of a stopped member, or a backup file");
     let command = Command::new(name).about(about).after_help(NOTES).arg(input);
-    command.args(directory_options("wal-dir", "aside", "PATH"))
+    command.args(directory_options("wal-dir", "aside", "PATH").map(|it| it.requires("path")))
 }
 
 fn reads_state(name: &'static str, about: &'static str) -> Command {
     reads_files(name, about).args([
-        flag("uncommitted", "Also applies the log entries that may not be committed"),
-        flag("salvage", "Uses what is readable of a damaged directory"),
+        flag("uncommitted", "Also applies the log entries that may not be committed")
+            .requires("path"),
+        flag("salvage", "Uses what is readable of a damaged directory").requires("path"),
     ])
 }
 
@@ -71,6 +177,14 @@ fn directory_options(wal_dir: &'static str, aside: &'static str, of: &str) -> [A
     ]
 }
 
+fn key() -> Arg {
+    Arg::new("key").value_name("KEY").value_parser(parse_key)
+}
+
+fn revision() -> Arg {
+    number("revision", "Reads this revision instead of the newest")
+}
+
 fn range() -> [Arg; 3] {
     let key = |name, help| option(name, "KEY", help).value_parser(parse_key);
     [
@@ -81,7 +195,7 @@ fn range() -> [Arg; 3] {
 }
 
 fn path(name: &'static str, value: &'static str, help: &'static str) -> Arg {
-    Arg::new(name).value_name(value).help(help).required(true).value_parser(value_parser!(PathBuf))
+    Arg::new(name).value_name(value).help(help).value_parser(value_parser!(PathBuf))
 }
 
 fn number(name: &'static str, help: &str) -> Arg {

@@ -1,15 +1,18 @@
-//! Runs the commands. Each returns whether it has found no damage, difference or missing key.
+//! Runs the commands. Each returns whether it has found no damage, alarm or difference, and
+//! all that it has looked for.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use clap::ArgMatches;
-use quorate::inspect::{InspectOptions, Inspector, StoredState};
-use quorate::{Index, KeyRange, Revision};
+use quorate::admin::Overview;
+use quorate::inspect::{InspectOptions, Inspector, StateQuery, StateRow, StoredState};
+use quorate::{Bytes, Index, KeyRange, Revision};
 
+use crate::cluster::Cluster;
 use crate::output::Output;
-use crate::{rescue, rows};
+use crate::{arguments, backup, changes, members, rows};
 
 /// The names of the arguments that describe an input: its path, its log and its old files.
 type InputNames = [&'static str; 3];
@@ -17,35 +20,100 @@ pub(crate) const INPUT: InputNames = ["path", "wal-dir", "aside"];
 const OTHER_INPUT: InputNames = ["other", "other-wal-dir", "other-aside"];
 
 pub(crate) fn run(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let at = || arguments.get_one("revision").copied().map(Revision::new);
+    let cluster = || Cluster::new(arguments);
     match name {
+        "status" if !arguments.contains_id("path") => return members::status(&cluster()?, out),
         "status" => return status(&open(arguments, INPUT, out)?, out),
+        "keys" | "get" | "history" | "locks" | "usage" => return query(name, arguments, out),
         "verify" => return verify(&open(arguments, INPUT, out)?, out),
         "log" => return log(&open(arguments, INPUT, out)?, arguments, out),
-        "get" => return get(arguments, at(), out),
-        "history" => return history(&load(arguments, INPUT, out)?, arguments, out),
         "diff" => {
             let (left, right) = (load(arguments, INPUT, out)?, load(arguments, OTHER_INPUT, out)?);
-            let differences = left.diff(&right, range(arguments), at())?;
+            let differences = left.diff(&right, range(arguments), revision(arguments))?;
             return Ok(!out.rows(differences.map(|it| rows::difference(&it))));
         }
-        "keys" => {
-            let state = load(arguments, INPUT, out)?;
-            out.rows(state.keys(range(arguments), at())?.map(|key| rows::key(&key)));
+        "backup" => backup::run(arguments, out)?,
+        "put" => changes::put(&cluster()?, arguments, out)?,
+        "delete" => return changes::delete(&cluster()?, arguments, out),
+        "watch" => changes::watch(&cluster()?, arguments, out)?,
+        "revoke" => return changes::revoke(&cluster()?, arguments, out),
+        "queues" => return changes::queues(&cluster()?, arguments, out),
+        "members" => members::members(&cluster()?, arguments, out)?,
+        "found" => members::found(&cluster()?, arguments, out)?,
+        "schedules" => {
+            let schedules = overview(&cluster()?, out)?.schedules;
+            out.rows(schedules.iter().map(rows::schedule));
         }
-        "locks" => {
-            let entries = load(arguments, INPUT, out)?.locks()?;
-            out.rows(entries.iter().map(rows::lock));
+        "shards" => {
+            let sets = overview(&cluster()?, out)?.shards;
+            out.rows(sets.iter().flat_map(rows::shards));
         }
-        "usage" => {
-            let depth = *arguments.get_one("depth").expect("it has a default");
-            let usage = load(arguments, INPUT, out)?.usage(range(arguments), depth);
-            out.rows(usage.iter().map(rows::usage));
+        "completions" => {
+            let shell: clap_complete::Shell = *arguments.get_one("shell").expect("it is required");
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut arguments::command(), "quorate", &mut script);
+            out.write(&script);
         }
-        "backup" => rescue::run(arguments, out)?,
         _ => unreachable!("clap accepts no other command"),
     }
     Ok(true)
+}
+
+pub(crate) fn overview(cluster: &Cluster, out: &mut Output) -> Result<Overview> {
+    let overview = cluster.choose(out)?.admin.overview()?;
+    overview.omitted.iter().for_each(|it| out.note(format_args!("warning: not searched: {it}")));
+    Ok(overview)
+}
+
+/// Runs a query on a directory, a backup or a cluster.
+fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
+    let key = || Bytes::from(arguments.get_one::<Vec<u8>>("key").expect("it is required").clone());
+    let (query, if_missing) = match name {
+        "keys" => (StateQuery::Keys(range(arguments), revision(arguments)), None),
+        "get" => {
+            let missing = "the key does not exist at this revision";
+            (StateQuery::Get(key(), revision(arguments)), Some(missing))
+        }
+        "history" => (StateQuery::History(key()), Some("the key has no stored version")),
+        "locks" => (StateQuery::Locks, None),
+        _ => {
+            let depth = *arguments.get_one("depth").expect("it has a default");
+            (StateQuery::Usage(range(arguments), depth), None)
+        }
+    };
+    // A conflict in clap would miss a `--json` before the command.
+    let is_raw = name == "get" && arguments.get_flag("raw");
+    ensure!(!(is_raw && arguments.get_flag("json")), "--raw cannot be used with --json");
+    let (mut exists, mut is_intact) = (false, true);
+    let mut print = |out: &mut Output, row| {
+        exists = true;
+        let mut is_open = true;
+        match row {
+            StateRow::Version(version) if is_raw => out.write(&version.value),
+            StateRow::Version(version) if name == "get" => out.record(rows::version(&version)),
+            StateRow::Version(version) => is_open = out.row(rows::version(&version)),
+            StateRow::Key(key) => is_open = out.row(rows::key(&key)),
+            StateRow::Lock(entry) => is_open = out.row(rows::lock(&entry)),
+            StateRow::Usage(usage) => is_open = out.row(rows::usage(&usage)),
+            StateRow::Lost(error) => {
+                is_intact = false;
+                out.note(error);
+            }
+        }
+        if is_open { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
+    if arguments.contains_id("path") {
+        load(arguments, INPUT, out)?.query(&query, |row| print(out, row))?;
+    } else {
+        Cluster::new(arguments)?.choose(out)?.admin.query(&query, |row| print(out, row))?;
+    }
+    let missing = if_missing.filter(|_| !exists);
+    missing.iter().for_each(|text| out.note(text));
+    Ok(is_intact && missing.is_none())
+}
+
+fn revision(arguments: &ArgMatches) -> Option<Revision> {
+    arguments.get_one("revision").copied().map(Revision::new)
 }
 
 fn open(
@@ -101,7 +169,7 @@ pub(crate) fn load(
     Ok(state)
 }
 
-fn range(arguments: &ArgMatches) -> KeyRange {
+pub(crate) fn range(arguments: &ArgMatches) -> KeyRange {
     let key = |name| arguments.get_one::<Vec<u8>>(name).cloned();
     match (key("prefix"), key("start"), key("end")) {
         (Some(prefix), ..) => KeyRange::prefix(prefix),
@@ -145,45 +213,4 @@ fn log(inspector: &Inspector, arguments: &ArgMatches, out: &mut Output) -> Resul
     })?;
     damage.iter().for_each(|damage| out.note(damage));
     Ok(damage.is_empty())
-}
-
-fn key(arguments: &ArgMatches) -> &[u8] {
-    arguments.get_one::<Vec<u8>>("key").expect("it is required")
-}
-
-fn get(arguments: &ArgMatches, at: Option<Revision>, out: &mut Output) -> Result<bool> {
-    // A conflict in clap would miss a `--json` before the command.
-    let is_raw = arguments.get_flag("raw");
-    ensure!(!(is_raw && arguments.get_flag("json")), "--raw cannot be used with --json");
-    let state = load(arguments, INPUT, out)?;
-    let found = state.get(key(arguments), at)?;
-    match &found {
-        Some(version) if is_raw => out.write(&version.value),
-        Some(version) => out.record(rows::version(version)),
-        None => out.note("the key does not exist at this revision"),
-    }
-    Ok(found.is_some())
-}
-
-fn history(state: &StoredState, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let (mut exists, mut is_intact) = (false, true);
-    for version in state.history(key(arguments)) {
-        exists = true;
-        match version {
-            Ok(version) => {
-                if !out.row(rows::version(&version)) {
-                    break;
-                }
-            }
-            Err(error) if error.is_corrupt() => {
-                is_intact = false;
-                out.note(error);
-            }
-            Err(error) => return Err(error.into()),
-        }
-    }
-    if !exists {
-        out.note("the key has no stored version");
-    }
-    Ok(exists && is_intact)
 }

@@ -1,4 +1,4 @@
-//! The program `quorate`: reads the directory of a stopped member, or a backup.
+//! The program `quorate`: shows and steers a cluster, and reads stopped members and backups.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -6,9 +6,12 @@
 )]
 
 mod arguments;
+mod backup;
+mod changes;
+mod cluster;
 mod commands;
+mod members;
 mod output;
-mod rescue;
 mod rows;
 mod text;
 
@@ -16,23 +19,38 @@ use std::process::ExitCode;
 
 use self::output::Output;
 
-/// The exit code for damage, a difference or a missing key, and the one for all other failures.
+/// The exit code for damage, an alarm, a difference or something missing.
 const FINDING: u8 = 1;
 const FAILURE: u8 = 2;
+const DENIED: u8 = 3;
+const UNAVAILABLE: u8 = 4;
+const UNKNOWN_OUTCOME: u8 = 5;
 
 fn main() -> ExitCode {
     let matches = arguments::command().get_matches();
     let (name, arguments) = matches.subcommand().expect("clap requires a command");
-    let mut out = Output::new(arguments.get_flag("json"));
+    let mut out = Output::new(arguments.get_flag("json"), arguments.get_flag("yes"));
     let result = commands::run(name, arguments, &mut out);
     let finished = out.finish();
     match result.and_then(|is_clean| Ok(finished.map(|()| is_clean)?)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(FINDING),
         Err(error) => {
-            out.note(format_args!("error: {error:#}"));
-            let is_damage = error.downcast_ref().is_some_and(quorate::Error::is_corrupt);
-            ExitCode::from(if is_damage { FINDING } else { FAILURE })
+            out.note(format_args!("error: {}", describe(&error)));
+            ExitCode::from(match error.downcast_ref::<quorate::Error>() {
+                Some(error) if error.is_unknown() => UNKNOWN_OUTCOME,
+                Some(error) if error.is_corrupt() => FINDING,
+                Some(error) if error.is_permission_denied() => DENIED,
+                Some(error) if error.is_unavailable() || error.is_timeout() => UNAVAILABLE,
+                _ => FAILURE,
+            })
         }
     }
+}
+
+/// Returns an error with its causes. The text of an error of the library has its causes already.
+fn describe(error: &anyhow::Error) -> String {
+    let own = error.chain().position(<dyn std::error::Error>::is::<quorate::Error>);
+    let chain = error.chain().take(own.map_or(usize::MAX, |at| at + 1));
+    Vec::from_iter(chain.map(ToString::to_string)).join(": ")
 }

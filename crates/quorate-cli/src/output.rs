@@ -1,7 +1,7 @@
 //! Prints rows as a table or as JSON, and shows the progress.
 
 use std::fmt::Display;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, IsTerminal, Write};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use comfy_table::{Table, presets};
@@ -64,7 +64,10 @@ impl Field {
             }
             Self::Bytes(bytes) => escape(bytes),
             Self::List(items) if items.is_empty() => "-".to_owned(),
-            Self::List(items) => items.iter().map(Self::to_text).collect::<Vec<_>>().join("\n"),
+            Self::List(items) => {
+                let separator = if matches!(items[0], Self::Number(_)) { " " } else { "\n" };
+                items.iter().map(Self::to_text).collect::<Vec<_>>().join(separator)
+            }
             Self::Object(row) => {
                 let fields = row.iter().map(|(name, it)| format!("{name}={}", it.to_text()));
                 fields.collect::<Vec<_>>().join(" ")
@@ -75,6 +78,8 @@ impl Field {
 
 pub(crate) struct Output {
     is_json: bool,
+    /// Whether the user has agreed to all destructive changes in advance.
+    is_confirmed: bool,
     /// The lines or the rows that are not printed yet, and the widths of their columns.
     lines: String,
     table: Table,
@@ -86,11 +91,12 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    pub(crate) fn new(is_json: bool) -> Self {
+    pub(crate) fn new(is_json: bool, is_confirmed: bool) -> Self {
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
         let bar = bar.with_finish(ProgressFinish::AndClear);
         Self {
             is_json,
+            is_confirmed,
             lines: String::new(),
             table: Table::new(),
             widths: Vec::new(),
@@ -137,6 +143,35 @@ impl Output {
             self.add_to_table(&row);
         }
         self.error.is_none()
+    }
+
+    /// Prints a row at once, and without a table. Returns `false` if the output is closed.
+    pub(crate) fn line(&mut self, row: Row) -> bool {
+        if self.is_json {
+            self.row(row);
+        } else {
+            self.lines = format!("{}\n", Field::Object(row).to_text());
+        }
+        self.flush();
+        self.error.is_none()
+    }
+
+    /// Says what a command is about to destroy, and fails unless the user agrees.
+    pub(crate) fn confirm(&mut self, action: impl Display) -> anyhow::Result<()> {
+        let action = printable(&action.to_string());
+        if self.is_confirmed {
+            self.note(format_args!("about to {action}"));
+            return Ok(());
+        }
+        // The input of a script can be anything, such as the list that it is reading.
+        anyhow::ensure!(io::stdin().is_terminal(), "this would {action}: pass --yes to agree");
+        write!(io::stderr(), "This will {action}. Continue? [y/N] ")?;
+        let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
+        anyhow::ensure!(
+            ["y", "yes"].contains(&&*answer.trim().to_lowercase()),
+            "nothing has changed"
+        );
+        Ok(())
     }
 
     fn add_to_table(&mut self, row: &Row) {

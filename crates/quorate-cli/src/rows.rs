@@ -1,14 +1,25 @@
 //! The fields that the commands print. Scripts rely on their names and types.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate::admin::{
+    Alarm, MemberSummary, NodeSummary, QueueSummary, ScheduleSummary, ShardsSummary,
+};
 use quorate::backup::BackupVersion;
 use quorate::inspect::{
-    ContenderKind, Damage, KeyDifference, LockEntry, LogEntry, PrefixUsage, Rescue, StoredKey,
-    StoredMember, StoredStatus,
+    ContenderKind, Damage, KeyDifference, LockEntry, LogEntry, PrefixUsage, Rescue, StateStatus,
+    StoredKey, StoredMember, StoredStatus,
 };
-use quorate::{Bytes, LeaseId, Revision};
+use quorate::queue::{JobInfo, JobState};
+use quorate::{Backup, Bytes, Event, EventKind, LeaseId, Revision};
 
+use crate::cluster::NodeAnswer;
 use crate::output::Field::{self, Flag, List, Missing, Number, Object, Size};
 use crate::output::Row;
+
+/// More than any set of shards has. The count is a key, which a client can overwrite.
+const MAX_SHARDS: u64 = 1 << 16;
 
 pub(crate) fn status(status: &StoredStatus) -> Row {
     let mut row = vec![("cluster", text(&status.cluster)), ("file_bytes", Size(status.file_bytes))];
@@ -29,21 +40,148 @@ pub(crate) fn status(status: &StoredStatus) -> Row {
             ("aside", list(&it.aside, text)),
         ]);
     }
-    if let Some(it) = &status.state {
-        row.extend([
-            ("format", Number(it.format.get().into())),
-            ("applied", Number(it.applied.get())),
-            ("revision", revision(it.revision)),
-            ("compacted", optional(it.compacted, revision)),
-            ("keys", Number(it.keys)),
-            ("leases", Number(it.leases)),
-            ("live_bytes", Size(it.live_bytes)),
-            ("history_bytes", Size(it.history_bytes)),
-            ("members", list(&it.members, member)),
-        ]);
-    }
+    row.extend(status.state.iter().flat_map(state));
     row.push(("damage", list(&status.damage, text)));
     row
+}
+
+fn state(it: &StateStatus) -> Row {
+    vec![
+        ("format", Number(it.format.get().into())),
+        ("applied", Number(it.applied.get())),
+        ("revision", revision(it.revision)),
+        ("compacted", optional(it.compacted, revision)),
+        ("keys", Number(it.keys)),
+        ("leases", Number(it.leases)),
+        ("live_bytes", Size(it.live_bytes)),
+        ("history_bytes", Size(it.history_bytes)),
+        ("members", list(&it.members, member)),
+    ]
+}
+
+pub(crate) fn cluster_status(it: &NodeSummary, nodes: Vec<Field>, alarms: Vec<Field>) -> Row {
+    let leader = it.members.iter().find(|member| member.is_leader);
+    let mut row = vec![
+        ("cluster", text(&it.cluster)),
+        ("member", text(&it.id)),
+        ("name", text(&it.name)),
+        ("term", Number(it.term.get())),
+        ("leader", optional(leader, |member| text(&member.name))),
+        ("quorum", Flag(it.data_age.is_none())),
+        ("voters", Number(it.target_voters as u64)),
+        ("quota_bytes", Size(it.quota_bytes)),
+    ];
+    row.extend(state(&it.store));
+    row.extend([("nodes", List(nodes)), ("alarms", List(alarms))]);
+    row
+}
+
+pub(crate) fn node(answer: &NodeAnswer) -> Field {
+    Object(match answer {
+        Ok(node) => vec![
+            ("endpoint", text(&node.address)),
+            ("name", text(&node.summary.name)),
+            ("state", text(&node.summary.state)),
+            ("ready", Flag(node.summary.is_ready)),
+            ("applied", Number(node.summary.store.applied.get())),
+        ],
+        Err((address, error)) => vec![("endpoint", text(address)), ("error", text(error))],
+    })
+}
+
+pub(crate) fn alarm(node: &str, it: &Alarm) -> Field {
+    let Alarm { problem, remedy, .. } = it;
+    Object(vec![("node", text(&node)), ("problem", text(problem)), ("remedy", text(remedy))])
+}
+
+pub(crate) fn running_member(it: &MemberSummary) -> Row {
+    vec![
+        ("name", text(&it.name)),
+        ("id", text(&it.id)),
+        ("address", text(&it.address)),
+        ("role", text(&it.role)),
+        ("leader", Flag(it.is_leader)),
+        ("zone", optional(it.zone.as_ref(), text)),
+        ("lag", optional(it.lag, Number)),
+        ("obstacle", optional(it.obstacle.as_ref(), text)),
+    ]
+}
+
+pub(crate) fn event(it: &Event) -> Row {
+    let is_deleted = it.kind() == EventKind::Delete;
+    vec![
+        ("revision", revision(it.revision())),
+        ("key", bytes(it.key())),
+        ("deleted", Flag(is_deleted)),
+        ("value", if is_deleted { Missing } else { bytes(it.kv().value()) }),
+    ]
+}
+
+pub(crate) fn queue(it: &QueueSummary) -> Row {
+    vec![
+        ("scope", text(&it.scope)),
+        ("name", text(&it.name)),
+        ("ready", Number(it.ready)),
+        ("claimed", Number(it.claimed)),
+        ("delayed", Number(it.delayed)),
+        ("dead", Number(it.dead)),
+        ("oldest", optional(it.oldest.as_ref(), |(id, _)| text(id))),
+        ("oldest_age_s", optional(it.oldest.as_ref(), |(_, age)| seconds(*age))),
+    ]
+}
+
+pub(crate) fn job_state(state: JobState) -> &'static str {
+    match state {
+        JobState::Delayed => "delayed",
+        JobState::Ready => "ready",
+        JobState::Claimed => "claimed",
+        JobState::Dead => "dead",
+        JobState::Done => "done",
+    }
+}
+
+pub(crate) fn job(it: &JobInfo) -> Row {
+    vec![
+        ("id", text(&it.id)),
+        ("state", text(&job_state(it.state))),
+        ("priority", Number(it.priority.into())),
+        ("failures", Number(it.failures.into())),
+        ("age_s", seconds(it.age)),
+        ("remaining_s", optional(it.remaining, seconds)),
+        ("lease", optional(it.lease, lease)),
+        ("client", optional(it.client.as_ref(), text)),
+        ("last_error", optional(it.last_error.as_ref(), text)),
+    ]
+}
+
+pub(crate) fn schedule(it: &ScheduleSummary) -> Row {
+    let time = |ms| jiff::Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok();
+    vec![
+        ("name", text(&it.name)),
+        ("timing", text(&it.timing)),
+        ("queue", text(&it.queue)),
+        ("paused", Flag(it.is_paused)),
+        ("next_due", optional(it.next_due_ms.and_then(time).as_ref(), text)),
+        ("runs", Number(it.runs)),
+        ("skipped", Number(it.skipped)),
+    ]
+}
+
+/// Returns a row for each worker, and one for the shards without an owner.
+pub(crate) fn shards(it: &ShardsSummary) -> Vec<Row> {
+    let row = |worker, shards: &[u64]| {
+        let shards = list(shards, |index| Number(*index));
+        vec![
+            ("name", text(&it.name)),
+            ("count", Number(it.count)),
+            ("worker", worker),
+            ("shards", shards),
+        ]
+    };
+    let owned = BTreeSet::from_iter(it.workers.values().flatten());
+    let free = Vec::from_iter((0..it.count.min(MAX_SHARDS)).filter(|index| !owned.contains(index)));
+    let rows = it.workers.iter().map(|(worker, shards)| row(text(worker), shards));
+    rows.chain((!free.is_empty()).then(|| row(Missing, &free))).collect()
 }
 
 fn member(it: &StoredMember) -> Field {
@@ -103,7 +241,7 @@ pub(crate) fn lock(it: &LockEntry) -> Row {
         ("lease", lease(it.contender.lease)),
         ("member", optional(it.contender.member.as_ref(), text)),
         ("member_name", optional(it.contender.member_name.as_ref(), text)),
-        ("client", optional(it.client.as_deref(), bytes)),
+        ("client", optional(it.contender.client.as_ref(), text)),
         ("value", bytes(&it.contender.value)),
     ]
 }
@@ -145,16 +283,16 @@ pub(crate) fn difference(it: &KeyDifference) -> Row {
     ]
 }
 
-pub(crate) fn rescue(it: &Rescue) -> Row {
+pub(crate) fn backup(it: &Backup, rescue: Option<&Rescue>) -> Row {
     vec![
-        ("cluster", text(&it.backup.cluster)),
-        ("applied", Number(it.backup.applied.get())),
-        ("revision", revision(it.backup.revision)),
-        ("compacted", optional(it.backup.compacted, revision)),
-        ("keys", Number(it.backup.keys)),
-        ("file_bytes", Size(it.backup.file_bytes)),
-        ("history_lost", Flag(it.is_history_lost)),
-        ("lost_keys", list(&it.lost_keys, |lost| bytes(&lost.key))),
+        ("cluster", text(&it.cluster)),
+        ("applied", Number(it.applied.get())),
+        ("revision", revision(it.revision)),
+        ("compacted", optional(it.compacted, revision)),
+        ("keys", Number(it.keys)),
+        ("file_bytes", Size(it.file_bytes)),
+        ("history_lost", Flag(rescue.is_some_and(|it| it.is_history_lost))),
+        ("lost_keys", list(rescue.map_or(&[], |it| &it.lost_keys), |lost| bytes(&lost.key))),
     ]
 }
 
@@ -164,6 +302,10 @@ fn text<T: ToString>(value: &T) -> Field {
 
 fn bytes(bytes: &[u8]) -> Field {
     Field::Bytes(bytes.to_vec())
+}
+
+fn seconds(span: Duration) -> Field {
+    Number(span.as_secs())
 }
 
 fn revision(revision: Revision) -> Field {

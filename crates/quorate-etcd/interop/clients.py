@@ -1,7 +1,7 @@
 #!/usr/bin/env -S python3 -B
 """Shows what the clients for Node.js and Python, and etcdctl, do with one member.
 
-Checks each row of docs/etcd-clients.md. With `--server` set to an etcd, it checks etcd's column.
+Checks each row of docs/reference/etcd-clients.md. With `--server` set to an etcd, it checks etcd's column.
 Needs pip and npm. Takes about 70 s, of which it waits 60 s for a lease.
 """
 

@@ -12,7 +12,7 @@ use quorate::internals::{
     Backend, BackendInfo, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, LocalData,
     Mailbox, MvccReader, NodeCore, Scheduler, Submission, SubmitMode, WatchHub, WatchSource,
 };
-use quorate::{ClusterId, Error, Format, Index, NodeId, Result, Term};
+use quorate::{ClusterId, Error, Format, Index, LeaseId, NodeId, Result, Term};
 
 const TASK_BLOCKS: &str = "a task of a simulation cannot block: await the call instead";
 
@@ -25,6 +25,10 @@ pub(super) trait Runtime: Send + Sync {
 
     /// Schedules an event loop iteration. Returns false while the world is locked.
     fn try_wake(&self, position: usize) -> bool;
+
+    /// Returns the client that has granted a lease, as a member knows it. Only tasks ask, so the
+    /// world is not locked.
+    fn client_of(&self, position: usize, lease: LeaseId) -> Option<String>;
 
     /// Returns whether the simulation is running, which means that the caller is a simulated task.
     fn is_running(&self) -> bool;
@@ -250,6 +254,10 @@ impl LocalData for SimBackend {
 
     fn member_name(&self, member: NodeId) -> Option<String> {
         self.names.lock().1.get(&member).cloned()
+    }
+
+    fn client_of(&self, lease: LeaseId) -> Option<String> {
+        self.runtime.upgrade()?.client_of(self.position, lease)
     }
 }
 

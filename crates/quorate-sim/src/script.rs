@@ -395,10 +395,13 @@ fn scripts() {
 #[test]
 #[expect(clippy::disallowed_methods, reason = "reads the repository's own files")]
 fn testing_md_lists_every_script() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/testing.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/testing.md");
     let page = std::fs::read_to_string(page).unwrap();
     for script in std::fs::read_dir(SCRIPTS).unwrap() {
         let name = script.unwrap().file_name().into_string().unwrap();
-        assert!(page.contains(&format!("`{name}`")), "docs/testing.md has no row for {name}");
+        assert!(
+            page.contains(&format!("`{name}`")),
+            "docs/internals/testing.md has no row for {name}"
+        );
     }
 }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use crate::backend::Runtime;
 use crate::tasks::Tasks;
 use crate::world::World;
+use quorate::LeaseId;
 use quorate::internals::Instant;
 
 /// The simulation and its tasks.
@@ -98,6 +99,10 @@ impl Runtime for Simulation {
 
     fn try_wake(&self, position: usize) -> bool {
         self.world.try_lock().map(|mut world| world.schedule_iteration(position)).is_some()
+    }
+
+    fn client_of(&self, position: usize, lease: LeaseId) -> Option<String> {
+        self.world.try_lock()?.nodes[position].core()?.machine().leases().client_of(lease)
     }
 
     fn is_running(&self) -> bool {

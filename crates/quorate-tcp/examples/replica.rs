@@ -4,12 +4,14 @@
 //! replica NAME ADDRESS SEED,SEED.. [SETTING=VALUE]..
 //! ```
 //!
-//! [`open`] and [`operate`] are **all of its code for membership: 13 lines**. The rest is the work
-//! of the service: it campaigns in an election, and executes the commands in its input. It stops at
-//! the end of the input.
+//! [`open`] and [`serve_operators`] are **all of its code for membership and operators**. The rest
+//! is the work of the service: it campaigns in an election, and executes the commands in its input.
+//! It stops at the end of the input.
 //!
 //! The data is in the directory `data`. The directory `TLS_DIR` contains `ca.pem`, `NAME.pem` and
-//! `NAME.key`.
+//! `NAME.key`, and `operators.pem` with the authority of the operators. The program `quorate` uses
+//! port 7001, the probes are on port 8080, and the page is on port 8081. `PORTS` can name three
+//! other addresses.
 #![allow(
     clippy::disallowed_methods,
     clippy::indexing_slicing,
@@ -23,8 +25,9 @@ use std::time::Duration;
 
 use quorate::election::Leadership;
 use quorate::members::MemberInfo;
-use quorate::{Config, KeyRange, KeyValue, Node};
-use quorate_tcp::{TcpTransport, Tls};
+use quorate::{Access, Config, KeyRange, KeyValue, Node};
+use quorate_tcp::http::{self, HttpListener};
+use quorate_tcp::{ClientListener, ClientPortTls, TcpTransport, Tls, serve_clients};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -38,14 +41,13 @@ async fn open(name: &str, address: &str, seeds: &str, tls: Tls) -> Fallible<Node
     Ok(Node::open(with_settings(config)?, TcpTransport::bind(address, tls)?).await?)
 }
 
-async fn operate(node: &Node, request: &[&str]) -> Fallible<()> {
-    match request {
-        ["ready"] => Ok(node.wait_ready(Duration::from_secs(1)).await?),
-        ["found"] => Ok(node.found().await?),
-        ["found", backup] => Ok(node.found_from(backup).await?),
-        ["backup", path] => Ok(node.backup(path).await.map(drop)?),
-        _ => Err(format!("unknown request: {request:?}").into()),
-    }
+fn serve_operators(node: &Node, tls: ClientPortTls) -> Fallible<(ClientListener, HttpListener)> {
+    let ports = env::var("PORTS").unwrap_or("127.0.0.1:7001,0.0.0.0:8080,127.0.0.1:8081".into());
+    let [clients, probes, page] = Vec::from_iter(ports.split(','))[..] else {
+        return Err("PORTS needs three addresses".into());
+    };
+    let operator = |_: &str| Some(Access::all().administration());
+    Ok((serve_clients(node, clients, tls, operator)?, http::serve_on(node, probes, page)?))
 }
 
 #[tokio::main]
@@ -58,8 +60,16 @@ pub(crate) async fn main() -> Fallible<()> {
     let dir = env::var("TLS_DIR").map_err(|error| format!("TLS_DIR: {error}"))?;
     let [certificate, key] = ["pem", "key"].map(|end| format!("{dir}/{name}.{end}"));
     let tls = Tls::from_pem_files(format!("{dir}/ca.pem"), certificate, key)?;
+    let for_operators = tls.for_clients(format!("{dir}/operators.pem"))?;
 
     let node = Arc::new(open(name, address, seeds, tls).await?);
+    let (port, http) = serve_operators(&node, for_operators)?;
+    println!(
+        "{name} is open: at {}, {} and {}",
+        port.local_addr(),
+        http.probes_addr(),
+        http.page_addr()
+    );
     tokio::select! {
         result = serve(&node, name) => result?,
         error = node.halted() => return Err(error.into()),
@@ -89,7 +99,6 @@ fn with_settings(config: Config) -> Fallible<Config> {
 
 /// Does the work of the service, until the input ends.
 async fn serve(node: &Arc<Node>, name: &str) -> Fallible<()> {
-    println!("{name} is open: it reads commands");
     // The TTL is raised to the minimum.
     let lead = node.store().election("jobs").lead(name, run_jobs).ttl(Duration::ZERO);
     tokio::select! {
@@ -169,6 +178,6 @@ async fn execute(node: &Node, words: &[&str]) -> Fallible<String> {
             let lines: String = list.members.iter().map(show).collect();
             format!("{} members{lines}", list.members.len())
         }
-        _ => operate(node, words).await.map(|()| "done")?.into(),
+        _ => return Err(format!("unknown command: {words:?}").into()),
     })
 }

@@ -78,6 +78,8 @@ mod counters;
 mod dial;
 mod endpoint;
 mod frames;
+#[cfg(feature = "http")]
+pub mod http;
 mod incoming;
 mod logging;
 #[cfg(feature = "metrics")]
@@ -97,7 +99,8 @@ mod tls;
 mod transport;
 
 pub use clients::{
-    ClientListener, Connect, connect, connect_without_tls, serve_clients, serve_clients_without_tls,
+    ClientListener, Connect, administer, connect, connect_without_tls, serve_clients,
+    serve_clients_without_tls,
 };
 pub use quorate;
 pub use runtime::with_runtime;
@@ -125,7 +128,11 @@ pub mod internals {
     pub use crate::transport::{PeerListener, mixed_transport};
 }
 
-/// Compiles the program in `docs/running-a-cluster.md` as a test.
+/// Compiles the programs in `docs/` that use this crate as tests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/running-a-cluster.md")]
-struct RunningACluster;
+mod pages {
+    #[doc = include_str!("../../../docs/tutorial.md")]
+    struct Tutorial;
+    #[doc = include_str!("../../../docs/guides/administration.md")]
+    struct Administration;
+}

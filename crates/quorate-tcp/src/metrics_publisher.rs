@@ -1,6 +1,6 @@
 //! Publishes the metrics of a transport through the crate `metrics`.
 //!
-//! `docs/metrics.md` in the repository contains the same tables for users.
+//! `docs/reference/metrics.md` in the repository contains the same tables for users.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn the_page_lists_every_metric() {
-        let page = include_str!("../../../docs/metrics.md");
+        let page = include_str!("../../../docs/reference/metrics.md");
         let rows: Vec<&str> =
             page.lines().filter(|line| line.starts_with("| `quorate_tcp_")).collect();
         let counters = LANE_COUNTERS.map(|(name, description, _)| (name, "counter", description));

@@ -1,5 +1,7 @@
+use std::time::Duration;
+
 use super::*;
-use crate::backend::Response;
+use crate::backend::{Request, Response, Submission};
 use crate::sync::oneshot;
 
 fn at(ms: u64) -> Instant {
@@ -10,7 +12,8 @@ fn at(ms: u64) -> Instant {
 fn timers_expire_in_order_and_not_early() {
     let mut timers = Timers::default();
     let receivers = [30, 10, 20, 10].map(|ms| {
-        let (response, receiver) = oneshot::channel();
+        let (Submission { response, .. }, receiver) =
+            Submission::new(Request::Timer, Duration::MAX);
         assert!(timers.add(at(ms), response, 100).is_ok());
         receiver
     });
@@ -18,7 +21,7 @@ fn timers_expire_in_order_and_not_early() {
     for expired in
         [[false, true, false, false], [false, true, false, true], [false, true, true, true]]
     {
-        timers.take_expired(at(20)).unwrap().send(Ok(Response::Done)).unwrap();
+        timers.take_expired(at(20)).unwrap().send(Ok(Response::Done));
         assert_eq!(receivers.each_ref().map(oneshot::Receiver::has_message), expired);
     }
     assert!(timers.take_expired(at(20)).is_none());
@@ -29,7 +32,8 @@ fn timers_expire_in_order_and_not_early() {
 fn dropped_timers_are_removed_and_do_not_count_toward_the_limit() {
     let mut timers = Timers::default();
     let mut add = |limit| {
-        let (response, receiver) = oneshot::channel();
+        let (Submission { response, .. }, receiver) =
+            Submission::new(Request::Timer, Duration::MAX);
         timers.add(at(1), response, limit).is_ok().then_some(receiver)
     };
     for _ in 0..10_000 {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::backend::{ChunkPage, Response};
 use crate::error::{Error, Result};
-use crate::ids::{NodeId, Revision};
+use crate::ids::{LeaseId, NodeId, Revision};
 use crate::managed_lease::{LeaseOpened, LeaseState};
 use crate::membership::MemberList;
 use crate::mvcc::KeyValue;
@@ -47,6 +47,7 @@ impl_from_response! {
     TxnCommandResponse: Response::Keys(response) => response;
     ChunkPage: Response::Chunk(page) => page;
     VecMap<NodeId, String>: Response::MemberNames(names) => names;
+    Vec<(LeaseId, String)>: Response::ClientNames(names) => names;
     u64: Response::Clock(now) => now;
     Vec<KeyValue>: Response::Values(kvs) => kvs;
 }

@@ -149,6 +149,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
             election_timeout: Duration::from_secs(1),
             min_ttl: MIN_TTL,
             min_session_ttl: MIN_SESSION_TTL,
+            slow_call_threshold: Duration::ZERO,
         }),
         state: Mutex::new(state),
     });
@@ -202,7 +203,7 @@ impl FakeNode {
         let due: Vec<_> = state.timers.extract_if(.., |(due, _)| *due <= now).collect();
         drop(state);
         for (_, response) in due {
-            let _ = response.send(Ok(Response::Done));
+            response.send(Ok(Response::Done));
         }
     }
 
@@ -290,8 +291,7 @@ impl FakeNode {
     fn send_responses(&self) {
         let responses = std::mem::take(&mut self.state.lock().responses);
         for (sender, response) in responses {
-            // The caller may have gone away.
-            drop(sender.send(response));
+            sender.send(response);
         }
     }
 
@@ -576,5 +576,9 @@ impl LocalData for FakeNode {
 
     fn member_name(&self, member: NodeId) -> Option<String> {
         Some(self.state.lock().machine.members().get(member)?.name.clone())
+    }
+
+    fn client_of(&self, lease: LeaseId) -> Option<String> {
+        self.state.lock().machine.leases().client_of(lease)
     }
 }

@@ -7,10 +7,10 @@ use futures_util::future::try_join_all;
 
 use super::Queue;
 use crate::api::call::{Call, CallContext, LazyCall, impl_call};
-use crate::api::{KeyRange, KeyValue, Op};
+use crate::api::{KeyRange, KeyValue, Op, client_names};
 use crate::backend::{Lookup, Request};
 use crate::error::{Error, Result};
-use crate::ids::Revision;
+use crate::ids::{LeaseId, Revision};
 use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState};
 
 const DEFAULT_LIMIT: usize = 100;
@@ -71,6 +71,11 @@ pub struct JobInfo {
     pub age: Duration,
     /// The rest of the delay, of the time limit of the claim, or of the id window.
     pub remaining: Option<Duration>,
+    /// The lease of the session that has claimed the job. [Revoking](crate::Store::revoke) it ends
+    /// the claim.
+    pub lease: Option<LeaseId>,
+    /// The name of the [client](crate::client) that has claimed the job, unless a member has.
+    pub client: Option<String>,
 }
 
 impl<T: ?Sized> Queue<T> {
@@ -226,7 +231,13 @@ impl QueueReader {
     /// Converts the records that were read at `revision`.
     async fn describe(&self, records: Vec<KeyValue>, revision: Revision) -> Result<Vec<JobInfo>> {
         let now: u64 = self.context.submit(Request::lookup(Lookup::Clock)).await?;
-        try_join_all(records.iter().map(|kv| self.describe_one(kv, revision, now))).await
+        let jobs = records.iter().map(|kv| self.describe_one(kv, revision, now));
+        let mut jobs = try_join_all(jobs).await?;
+        let leases = jobs.iter().filter_map(|job| job.lease).collect();
+        let names = client_names(&self.context, leases).await?;
+        jobs.iter_mut()
+            .for_each(|job| job.client = job.lease.and_then(|it| names.get(&it).cloned()));
+        Ok(jobs)
     }
 
     async fn describe_one(&self, kv: &KeyValue, revision: Revision, now: u64) -> Result<JobInfo> {
@@ -245,6 +256,8 @@ impl QueueReader {
             priority: record.order.priority,
             failures: record.attempts,
             last_error,
+            lease: Some(kv.lease()).filter(|lease| lease.get() != 0),
+            client: None,
             age: Duration::from_millis(now.saturating_sub(record.since)),
             remaining: record
                 .deadline(state)

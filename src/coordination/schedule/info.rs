@@ -9,6 +9,7 @@ use super::record::ScheduleRecord;
 use super::timetable::Timetable;
 use super::wall_clock::to_system_time;
 use crate::api::KeyValue;
+use crate::codec::impl_encode;
 
 /// The state of a schedule, returned by [`Schedules::list`](super::Schedules::list) and
 /// [`Schedules::get`](super::Schedules::get).
@@ -85,6 +86,47 @@ impl ScheduleInfo {
             queue: Bytes::copy_from_slice(&record.definition.job.queue),
             error: next_due.as_ref().err().map(ToString::to_string),
             next_due: next_due.ok().flatten().map(to_system_time),
+        }
+    }
+}
+
+/// A schedule in an [`Overview`](crate::admin::Overview).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct ScheduleSummary {
+    /// The name, with the prefix of its scope.
+    pub name: String,
+    /// The interval or the cron expression, in words. Empty if this release cannot read it.
+    pub timing: String,
+    /// The name of the queue of its jobs.
+    pub queue: String,
+    /// Whether the schedule is paused.
+    pub is_paused: bool,
+    /// The first due time that no runner has handled, in milliseconds since 1970.
+    pub next_due_ms: Option<u64>,
+    /// The number of jobs that it has enqueued.
+    pub runs: u64,
+    /// The number of due times without a job.
+    pub skipped: u64,
+}
+
+impl_encode!(struct ScheduleSummary { name, timing, queue, is_paused, next_due_ms, runs, skipped });
+
+impl ScheduleSummary {
+    pub(crate) fn new(name: String, record: Bytes) -> Self {
+        let Some(record) = ScheduleRecord::parse(record) else {
+            return Self { name, ..Self::default() };
+        };
+        let timetable = Timetable::new(&record.definition.timing).ok();
+        Self {
+            name,
+            timing: record.definition.timing.to_string(),
+            queue: String::from_utf8_lossy(&record.definition.job.queue).into_owned(),
+            is_paused: record.is_paused,
+            next_due_ms: timetable.and_then(|it| it.next_after(record.cursor)),
+            runs: record.runs,
+            skipped: record.skipped,
         }
     }
 }

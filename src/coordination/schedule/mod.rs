@@ -34,7 +34,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 
 pub use self::definition::{MissedRuns, Schedule};
-pub use self::info::ScheduleInfo;
+pub use self::info::{ScheduleInfo, ScheduleSummary};
 use self::record::{ScheduleDefinition, ScheduleRecord};
 pub use self::runner::ScheduleRunner;
 use self::wall_clock::WallClock;

@@ -60,7 +60,7 @@ impl FakeClient {
         state.waiting.retain(|it| !it.response.is_closed());
         let oldest = state.waiting.remove(0);
         drop(state);
-        oldest.response.send(response).unwrap();
+        oldest.response.send(response);
     }
 
     fn take_reads(&self) -> Vec<Duration> {
@@ -88,13 +88,14 @@ impl Backend for FakeClient {
             Lookup::MemberNames => {
                 Ok(Response::MemberNames([(MEMBER, "a".to_owned())].into_iter().collect()))
             }
+            Lookup::ClientNames(_) => Ok(Response::ClientNames(Vec::new())),
             _ if state.is_overloaded => return Err(Error::new(ErrorKind::Overloaded, "injected")),
             _ => {
                 state.waiting.push(submission);
                 return Ok(());
             }
         };
-        submission.response.send(response).unwrap();
+        submission.response.send(response);
         Ok(())
     }
 

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use super::view::WaitQueueReader;
 use super::{ReadMode, Selection};
 use crate::api::call::{Call, CallContext};
-use crate::api::{KeyValue, Store, member_names};
+use crate::api::{KeyValue, Store, client_names, member_names};
+use crate::codec::impl_encode;
 use crate::coordination::name::ObjectName;
 use crate::error::Result;
 use crate::ids::{LeaseId, NodeId, Revision};
@@ -50,6 +51,8 @@ pub struct Contender {
     pub member: Option<NodeId>,
     /// The name of that member. `None` if there is no member, or if it was removed.
     pub member_name: Option<String>,
+    /// The name under which a member has accepted the caller, if that is a [client](crate::client).
+    pub client: Option<String>,
     /// The lease. [Revoking](crate::Store::revoke) it removes the caller.
     pub lease: LeaseId,
     /// The fencing token: the revision at which the caller entered the wait queue.
@@ -59,6 +62,8 @@ pub struct Contender {
     /// The value of a candidate in an election. Empty for a lock.
     pub value: Bytes,
 }
+
+impl_encode!(struct Contender { member, member_name, client, lease, token, key, value });
 
 /// Which entries of a wait queue are its holders.
 #[derive(Clone, Copy, Debug)]
@@ -125,7 +130,10 @@ impl ContenderQuery {
         let mut holders_first: Vec<Contender> = entries.iter().map(Contender::new).collect();
         let members = holders_first.iter().filter_map(|contender| contender.member).collect();
         let names = member_names(context, members).await?;
+        let others = holders_first.iter().filter(|contender| contender.member.is_none());
+        let clients = client_names(context, others.map(|it| it.lease).collect()).await?;
         for contender in &mut holders_first {
+            contender.client = clients.get(&contender.lease).cloned();
             contender.member_name = contender.member.and_then(|id| names.get(&id).cloned());
         }
         let waiters = holders_first.split_off(holders.min(entries.len()));
@@ -168,6 +176,7 @@ impl Contender {
         Self {
             member,
             member_name: None,
+            client: None,
             lease: kv.lease(),
             token: kv.create_revision(),
             key: Bytes::copy_from_slice(kv.key()),
@@ -181,7 +190,10 @@ impl fmt::Display for Contender {
         match (&self.member_name, self.member) {
             (Some(name), _) => write!(f, "member \"{name}\"")?,
             (None, Some(member)) => write!(f, "the former member {member}")?,
-            (None, None) => f.write_str("a client")?,
+            (None, None) => match &self.client {
+                Some(name) => write!(f, "client \"{name}\"")?,
+                None => f.write_str("a client")?,
+            },
         }
         write!(f, " (lease {}, token {})", self.lease, self.token)
     }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::contenders::is_reader;
 use super::{Contender, Sharing, entry_suffix};
 use crate::api::{KeyValue, ReservedKey, ReservedKind};
+use crate::codec::impl_encode;
 
 /// What a [`Contender`] holds or waits for, as far as its key shows that.
 ///
@@ -29,6 +30,10 @@ pub enum ContenderKind {
     /// A place in a double barrier. Each participant counts as a holder.
     Barrier,
 }
+
+impl_encode!(enum ContenderKind {
+    1: Lock, 2: Reader, 3: Writer, 4: Semaphore(permits), 5: Election, 6: Barrier
+});
 
 impl fmt::Display for ContenderKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

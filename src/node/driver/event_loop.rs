@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::agent::Timers;
+use crate::agent::{StageTimes, Timers};
 use crate::application_code::contain_panics;
-use crate::backend::{Limits, Lookup, Request};
+use crate::backend::{Limits, Lookup, MAX_NAMED_LEASES, Request};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
+use crate::ids::{LeaseId, Revision};
 use crate::lifecycle::{CoreStatus, NodeCore};
 use crate::managed_lease::{LeaseState, ManagedLease};
 use crate::mvcc::MissingValues;
@@ -25,6 +25,7 @@ use crate::time::Instant;
 
 use super::job_waiters::JobWaiters;
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
+use super::slow_requests::SlowRequests;
 use super::write_queue::WriteQueue;
 
 /// The name of the application code that runs when a response is sent. Logged if it panics.
@@ -54,6 +55,7 @@ pub struct Driver {
     /// Timers that expire at a version of the attributes.
     attribute_watchers: Timers<u64>,
     job_waiters: JobWaiters,
+    slow: SlowRequests,
     /// To send after the driver lock is released: waking a caller can run its code.
     responses: Responses,
 }
@@ -91,6 +93,7 @@ impl Driver {
             member_watchers: Timers::default(),
             attribute_watchers: Timers::default(),
             job_waiters: JobWaiters::new(limits.election_timeout),
+            slow: SlowRequests::new(limits.slow_call_threshold),
             responses: Responses::default(),
         }
     }
@@ -114,6 +117,7 @@ impl Driver {
         // Read the clock after taking the input: `now` must not be earlier than any input (see
         // `NodeCore::handle`).
         let now = read_clock();
+        self.slow.clock.advance(now);
         // Process reports of durable writes first, then messages from peers, then new requests.
         let mut crashes = Vec::new();
         while let Some(report) = self.batch.reports.pop_front() {
@@ -149,6 +153,13 @@ impl Driver {
         self.finish_compactions(now);
         self.finish_lookups();
         self.finish_drain();
+        self.slow.end_iteration(now, &self.core, &mut self.responses.responses);
+        self.finish_waits(now);
+        Ok(std::mem::take(&mut self.responses))
+    }
+
+    /// Responds to the timers that have expired, and to the consumers whose queues have a job.
+    fn finish_waits(&mut self, now: Instant) {
         let version = self.core.machine().members().version();
         let attributes_version = self.core.machine().attributes_version().get();
         while let Some(timer) = self
@@ -162,7 +173,11 @@ impl Driver {
         for waiter in self.job_waiters.take_woken(now, self.core.jobs_mut()) {
             self.responses.push(PendingRequest::timer(waiter), Response::Done);
         }
-        Ok(std::mem::take(&mut self.responses))
+    }
+
+    /// Returns when the last slow request has ended, and its times.
+    pub fn last_slow_call(&self) -> Option<(Instant, StageTimes)> {
+        self.slow.last
     }
 
     /// Returns the next request for the core. A write may have to wait for its turn.
@@ -261,6 +276,7 @@ impl Driver {
         mut pending: PendingRequest,
         mailbox: &Mailbox,
     ) -> Option<Input> {
+        pending.admitted = Some(self.slow.clock.mark());
         let deadline = pending.deadline();
         let index = self.free_slots.last().copied().unwrap_or(self.pending_requests.len());
         let request_id = RequestId(index as u64);
@@ -395,6 +411,7 @@ impl Driver {
                 Response::Lease(LeaseState { keys: LeaseKeys::Listed(keys), .. }) => keys.len(),
                 Response::Leases((_, page)) => page.examined,
                 Response::Attributes(attributes) => attributes.len(),
+                Response::ClientNames(_) => MAX_NAMED_LEASES,
                 _ => 1,
             };
             self.responses.push(pending, response);
@@ -451,6 +468,10 @@ fn look_up(core: &NodeCore, request: &Request) -> Result<Response> {
         }
         Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(range)),
         Lookup::Clock => Response::Clock(core.estimate_clock()),
+        Lookup::ClientNames(leases) => {
+            let named = |id: &LeaseId| Some((*id, machine.leases().client_of(*id)?));
+            Response::ClientNames(leases.iter().take(MAX_NAMED_LEASES).filter_map(named).collect())
+        }
         Lookup::MemberNames => Response::MemberNames(
             core.member_list().members.into_iter().map(|it| (it.id, it.name)).collect(),
         ),
@@ -471,9 +492,8 @@ impl Responses {
         if count > 0 {
             mailbox.mark_completed(count, bytes);
         }
-        // Sending fails if the caller has dropped its call.
         contain_panics(WAKER, self.responses, |(pending, response)| {
-            drop(pending.response.send(response.into_result()));
+            pending.response.send(response.into_result());
         });
         self.lost_leases.iter().for_each(|lease| lease.wakers.wake());
     }

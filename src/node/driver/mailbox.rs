@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::write_queue::{SMALL_WRITE_BYTES, is_release};
+use crate::agent::StageMark;
 use crate::backend::{Lookup, Request, ResponseSender, Submission};
 use crate::entry::EntryPages;
 use crate::error::{Error, ErrorKind, Result};
@@ -43,6 +44,8 @@ pub struct PendingRequest {
     pub share: Option<Bytes>,
     /// What a write counts in the write queue (`write_queue.rs`), or 0.
     pub cost: usize,
+    /// When the core has received the request.
+    pub admitted: Option<StageMark>,
 }
 
 /// The reserves are the limits divided by this.
@@ -76,8 +79,17 @@ pub struct MailboxBatch {
 impl PendingRequest {
     /// Returns a timer that has expired or was rejected.
     pub fn timer(response: ResponseSender) -> Self {
-        let (timeout, received_at, bytes, share, cost) = Default::default();
-        Self { request: Request::Timer, response, timeout, received_at, bytes, share, cost }
+        let (timeout, received_at, bytes, share, cost, admitted) = Default::default();
+        Self {
+            request: Request::Timer,
+            response,
+            timeout,
+            received_at,
+            bytes,
+            share,
+            cost,
+            admitted,
+        }
     }
 
     pub fn is_timer(&self) -> bool {
@@ -145,7 +157,8 @@ impl Mailbox {
     }
 
     /// Queues a request from a caller, or fails if the mailbox is full or closed.
-    pub fn push_request(&self, submission: Submission, received_at: Instant) -> Result<()> {
+    pub fn push_request(&self, mut submission: Submission, received_at: Instant) -> Result<()> {
+        submission.start(received_at);
         let Submission { mut request, timeout, share, response } = submission;
         let bytes = request.payload_bytes();
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
@@ -203,6 +216,7 @@ impl Mailbox {
             bytes,
             share,
             cost: 0,
+            admitted: None,
         });
         self.has_input.store(true, Ordering::Release);
         Ok(())

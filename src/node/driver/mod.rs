@@ -30,6 +30,7 @@ mod job_waiters;
 mod mailbox;
 mod open;
 mod recovery;
+mod slow_requests;
 mod worker;
 mod write_queue;
 

@@ -215,6 +215,7 @@ fn limits(config: &Config) -> Limits {
         election_timeout: config.election_timeout,
         min_ttl: config.min_ttl(),
         min_session_ttl: config.min_session_ttl(),
+        slow_call_threshold: config.slow_call_threshold,
         formats: config.formats,
     }
 }

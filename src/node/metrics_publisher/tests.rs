@@ -1,4 +1,4 @@
-//! The published metrics, and their description in `docs/metrics.md`.
+//! The published metrics, and their description in `docs/reference/metrics.md`.
 
 #[path = "../../../examples/metrics/recorder.rs"]
 mod recorder;
@@ -14,7 +14,7 @@ use crate::backend::{Backend, LocalData};
 use crate::config::Config;
 use crate::node::{LocalNetwork, Node};
 
-const PAGE: &str = include_str!("../../../docs/metrics.md");
+const PAGE: &str = include_str!("../../../docs/reference/metrics.md");
 
 /// The only member of a cluster, without threads: the test does their work.
 struct ThreadlessNode {
@@ -170,7 +170,7 @@ fn a_panic_of_the_recorder_does_not_affect_the_node() {
     node.store().put("color", "green").wait().unwrap();
 }
 
-/// The rows of the table in `docs/metrics.md`.
+/// The rows of the table in `docs/reference/metrics.md`.
 fn documented_rows() -> Vec<String> {
     let gauges = GAUGES.iter().map(|(name, text, _)| format!("| `{name}` | gauge | {text} |"));
     let counters = COUNTERS.iter().map(|(name, reason, text, _)| match reason {

@@ -11,7 +11,7 @@ use super::connection::ClientConnection;
 use super::lookups::ClientLookups;
 use super::watchers::ClientWatchers;
 use super::writes::ClientWrites;
-use crate::agent::{AgentContext, AgentSettings, Deadlines, RequestId, Timers};
+use crate::agent::{AgentContext, AgentSettings, Deadlines, RequestId, SlowCallLog, Timers};
 use crate::application_code::{contain_panics, log_event};
 use crate::backend::{BackendInfo, Limits, Request, Response, ResponseSender, Submission};
 use crate::error::{Error, ErrorKind, Result};
@@ -54,6 +54,7 @@ pub(super) struct ClientState {
     pub(super) lookups: ClientLookups,
     pub(super) watchers: ClientWatchers,
     timers: Timers<Instant>,
+    slow_calls: SlowCallLog,
     closing: Option<ClientClosing>,
     /// The time of the next periodic maintenance.
     upkeep_at: Instant,
@@ -130,6 +131,7 @@ impl ClientState {
             lookups: ClientLookups::default(),
             watchers: ClientWatchers::default(),
             timers: Timers::default(),
+            slow_calls: SlowCallLog::default(),
             closing: None,
             upkeep_at: now,
             planned_tick: now,
@@ -141,8 +143,9 @@ impl ClientState {
     pub(super) fn submit(&mut self, submission: &mut Option<Submission>) -> Result<()> {
         let checked = submission.as_ref().expect("a submission is taken once");
         let lookup = self.admit(&checked.request)?;
-        let Submission { request, timeout, response, .. } =
-            submission.take().expect("it was checked");
+        let mut submission = submission.take().expect("it was checked");
+        submission.start(self.cx.now);
+        let Submission { request, timeout, response, .. } = submission;
         let (deadline, cx) = (self.cx.now.after(timeout), &mut self.cx);
         match request {
             Request::Timer => {
@@ -451,6 +454,12 @@ impl ClientState {
 
     pub(super) fn take_wakeups(&mut self) -> ClientWakeups {
         self.writes.take_responses(&mut self.cx);
+        let (now, threshold) = (self.cx.now, self.cx.limits.slow_call_threshold);
+        let senders = self.cx.wakeups.responses.iter_mut().map(|(sender, _)| sender);
+        let slow = senders.filter(|sender| SlowCallLog::is_slow(now, threshold, sender));
+        if let Some(call) = slow.fold(None, |first, it| first.or(self.slow_calls.record(now, it))) {
+            self.cx.log(move |cluster| call.log(cluster, None));
+        }
         if std::mem::take(&mut self.cx.has_output) {
             self.cx.wakeups.wakers.extend(self.connection.take_output_waker());
         }
@@ -561,9 +570,8 @@ impl ClientWakeups {
         // Sessions and watchers first: the caller of a write then finds them up to date.
         self.lost_leases.iter().for_each(|lease| WakerSet::wake(&lease.wakers));
         contain_panics("a waker", self.wakers, Waker::wake);
-        // Sending fails if the caller has dropped its call.
         contain_panics("the waker of a call", self.responses, |(sender, response)| {
-            drop(sender.send(response.into_result()));
+            sender.send(response.into_result());
         });
         self.log_events.into_iter().for_each(log_event);
     }

@@ -271,7 +271,12 @@ impl ClientWrites {
     }
 
     pub(super) fn expire(&mut self, cx: &mut ClientContext) {
-        for (owner, response) in self.pending.expire(cx) {
+        for (owner, mut response) in self.pending.expire(cx) {
+            if let Response::Failed(error) = &mut response {
+                let stage =
+                    if cx.route.is_some() { "its member, which logs why" } else { "a link" };
+                error.append(format_args!("; the client was waiting for {stage}"));
+            }
             self.complete(cx, owner, response);
         }
         self.leases.expire(cx);

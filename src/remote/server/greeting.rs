@@ -18,6 +18,17 @@ use crate::time::Instant;
 use crate::transport::Lane;
 
 impl ServedClient {
+    /// Returns the end that continues the link of an administrator.
+    pub(super) fn accept_administrator(
+        &self,
+        formats: FormatRange,
+        stream: &mut LinkStream,
+    ) -> Result<Box<dyn LinkEnd>> {
+        link_format(self.store.info().format, self.store.limits().formats, formats)?;
+        let admin = self.server.admin.as_ref().ok_or_else(|| Error::denied("this is no node"))?;
+        Ok(admin.accept(&self.name, &self.store, std::mem::take(stream)))
+    }
+
     /// Waits until this member can serve a client that has seen a revision of a cluster.
     pub(super) async fn welcome(
         &self,

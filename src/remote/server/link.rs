@@ -70,6 +70,8 @@ pub(super) struct MemberLink {
     ponged_at: Instant,
     /// Whether the client has waited so long for that pong that it may have left.
     was_silent: bool,
+    /// The end that takes over, if the client is an administrator.
+    successor: Option<Box<dyn LinkEnd>>,
 }
 
 #[derive(Clone, Copy)]
@@ -101,6 +103,7 @@ impl MemberLink {
             watchers: LinkWatchers::default(),
             ping: None,
             was_silent: false,
+            successor: None,
         }
     }
 
@@ -163,6 +166,12 @@ impl MemberLink {
                     self.client.presence.lock().on_hello(link);
                     self.greet(formats, cluster, seen);
                 }
+                (LinkStage::New, ClientFrame::Administer { formats }) => {
+                    match self.client.accept_administrator(formats, &mut self.stream) {
+                        Ok(end) => self.successor = Some(end),
+                        Err(error) => self.send(MemberMessage::Refused(error)),
+                    }
+                }
                 (LinkStage::Welcomed(_), frame) => self.process(frame, bytes)?,
                 _ => return Err(Malformed { what: "first frame" }),
             }
@@ -196,7 +205,9 @@ impl MemberLink {
     fn process(&mut self, frame: ClientFrame, bytes: usize) -> Result<(), Malformed> {
         let client = Arc::clone(&self.client);
         match frame {
-            ClientFrame::Hello { .. } => return Err(Malformed { what: "second hello" }),
+            ClientFrame::Hello { .. } | ClientFrame::Administer { .. } => {
+                return Err(Malformed { what: "second hello" });
+            }
             ClientFrame::Write(write) => self.relay(Lane::Bulk, write, bytes)?,
             ClientFrame::Ping { number } => self.ping = Some(number),
             ClientFrame::OpenOrigin => {
@@ -476,6 +487,10 @@ impl LinkEnd for MemberLink {
     }
 
     fn fail(&mut self, _: LinkFailure) {}
+
+    fn take_successor(&mut self) -> Option<Box<dyn LinkEnd>> {
+        self.successor.take()
+    }
 
     fn report_closed(&mut self) {
         let timeout = self.limits.election_timeout;

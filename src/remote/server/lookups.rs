@@ -75,7 +75,7 @@ impl ServedClient {
                     compacted: hashed.compacted,
                 })
             }
-            Lookup::MemberNames | Lookup::Clock => {
+            Lookup::MemberNames | Lookup::ClientNames(_) | Lookup::Clock => {
                 store.submit(Request::lookup(lookup), timeout).await?
             }
             other => unreachable!("`look_up` handles {other:?}"),

@@ -16,8 +16,9 @@ use bytes::Bytes;
 use self::greeting::RefusedLink;
 use self::link::MemberLink;
 use self::presence::LinkPresence;
-use super::Link;
+use super::{Link, LinkEnd, LinkStream};
 use crate::api::{Access, Store};
+use crate::application_code::log_event;
 use crate::backend::Backend;
 use crate::error::Error;
 use crate::membership::MAX_NAME_BYTES;
@@ -46,8 +47,23 @@ pub struct ClientServer {
     shared: Arc<ClientServerShared>,
 }
 
+/// Serves the links of administrators.
+pub(crate) trait AdminAcceptor: Send + Sync {
+    /// Returns the end that continues a link. `store` has the access of the client `name`.
+    fn accept(&self, name: &Bytes, store: &Store, stream: LinkStream) -> Box<dyn LinkEnd>;
+}
+
+/// Logs that the client `name` uses its right to administer on the node of `store`.
+pub(crate) fn log_administration(store: &Store, name: &[u8], action: String) {
+    let (cluster, id) = (store.info().cluster, store.info().member);
+    let client = String::from_utf8_lossy(name).into_owned();
+    log_event(move || tracing::info!(%cluster, %id, client, action, "an administrator acts"));
+}
+
 /// What all links of a member share.
 struct ClientServerShared {
+    /// `None` in the simulator, which has no threads.
+    admin: Option<Box<dyn AdminAcceptor>>,
     backend: Arc<dyn Backend>,
     /// An unrestricted handle.
     store: Store,
@@ -60,10 +76,10 @@ struct ClientServerShared {
 }
 
 impl ClientServer {
-    pub(crate) fn new(backend: Arc<dyn Backend>) -> Self {
+    pub(crate) fn new(backend: Arc<dyn Backend>, admin: Option<Box<dyn AdminAcceptor>>) -> Self {
         let store = Store::new(Arc::clone(&backend));
         let (links, pending, confirming_since) = Default::default();
-        let shared = ClientServerShared { backend, store, links, pending, confirming_since };
+        let shared = ClientServerShared { admin, backend, store, links, pending, confirming_since };
         Self { shared: Arc::new(shared) }
     }
 

@@ -5,14 +5,15 @@
 
 use std::time::Duration;
 
-use super::ServedClient;
 use super::lookups::{check_pages, limit_pages};
+use super::{ServedClient, log_administration};
 use crate::api::Store;
 use crate::api::call::{MethodCall, PlainMethod};
 use crate::api::kv::encode_relayed;
 use crate::api::txn::complete_reads;
 use crate::backend::{Request, response_lost};
 use crate::error::{Error, ErrorKind, Result};
+use crate::ids::LeaseId;
 use crate::remote::frame::RelayedWrite;
 use crate::state_machine::{ClientStamp, Command, CommandResponse, Rejection, decode_request};
 
@@ -30,7 +31,14 @@ impl ServedClient {
         if watermark > sequence {
             return Err(Error::invalid(format!("write {sequence} has the watermark {watermark}")));
         }
-        let (name, owns_all_leases) = (self.name.clone(), self.owns_all_leases);
+        // The state machine checks the owner of a lease, which this member may not know yet.
+        let revoked = if let Command::Revoke { lease, .. } = command { Some(lease) } else { None };
+        let owns_all_leases =
+            self.owns_all_leases && (revoked.is_none() || self.store.scope().may_administer());
+        let name = self.name.clone();
+        if let Some(lease) = revoked.filter(|it| owns_all_leases && !self.has_granted(*it)) {
+            log_administration(&self.store, &name, format!("revoke the lease {lease}"));
+        }
         restriction.client =
             Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark });
         let mut max_keys = usize::MAX;
@@ -66,11 +74,30 @@ impl ServedClient {
             }
             response => response,
         };
+        if let CommandResponse::Rejected(Rejection::LeaseNotFound(lease)) = response
+            && owns_all_leases != self.owns_all_leases
+        {
+            Box::pin(self.explain_missing_lease(lease)).await?;
+        }
         if process.is_some() && matches!(response, CommandResponse::Granted { .. }) {
             self.presence.lock().on_granted();
         }
         self.store.check_response_size(|| response.data_bytes()).map_err(response_lost)?;
         Ok(response)
+    }
+
+    fn has_granted(&self, lease: LeaseId) -> bool {
+        let local = self.server.backend.local().expect("a node serves clients");
+        local.client_of(lease).is_some_and(|name| name == self.name)
+    }
+
+    /// Fails if a client has not found a lease to revoke only because it lacks the right.
+    async fn explain_missing_lease(&self, lease: LeaseId) -> Result<()> {
+        let is_visible = self.store.time_to_live(lease).await.is_ok_and(|it| it.granted.is_some());
+        if !is_visible || self.has_granted(lease) {
+            return Ok(());
+        }
+        self.store.scope().check_administration("revoke the leases of others")
     }
 
     /// Raises a TTL in milliseconds to the minimum of this member.

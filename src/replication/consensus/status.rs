@@ -82,6 +82,12 @@ impl Consensus {
         self.hard_state
     }
 
+    /// Returns whether the log has an entry, but has not synced it yet.
+    pub fn is_syncing(&self, index: Index) -> bool {
+        let log = &self.raw_node.raft.raft_log;
+        log.persisted < index.get() && index.get() <= log.last_index()
+    }
+
     /// Returns whether this member is the leader, the only voter, and has committed in its term.
     ///
     /// If so, every acknowledged write is applied on this member.

@@ -12,7 +12,7 @@
 //! kind, and the rare code paths that no run reached. The batch has not tested those paths.
 //!
 //! Apart from the speed, the output depends only on the arguments, and not on the number of
-//! threads. `docs/testing.md` explains how to read a failure.
+//! threads. `docs/internals/testing.md` explains how to read a failure.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

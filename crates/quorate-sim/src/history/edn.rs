@@ -1,6 +1,6 @@
 //! Exports a history in EDN, the format that Jepsen's checkers read.
 //!
-//! `docs/testing.md` describes every field. No field is ever left out.
+//! `docs/internals/testing.md` describes every field. No field is ever left out.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -23,7 +23,8 @@ impl History {
     /// ```
     ///
     /// The events have the form of Jepsen's histories, so its checkers can read `:value`. `:op` and
-    /// `:result` contain the complete call and its result. `docs/testing.md` describes all fields.
+    /// `:result` contain the complete call and its result. `docs/internals/testing.md` describes
+    /// all fields.
     pub fn edn(&self) -> String {
         let mut text = String::new();
         // Writing to a string cannot fail.

@@ -4,7 +4,7 @@
 //! cargo run --release -p quorate-tcp --example fleet [-- --rounds N]
 //! ```
 //!
-//! The replicas are processes of `examples/replica.rs`, whose code for membership has 13 lines.
+//! The replicas are processes of `examples/replica.rs`.
 //! They use TLS, and differ only in their names and addresses. All of them receive writes and
 //! campaign in an election. A round is the life of one cluster: one call of `found`, and then these
 //! events. All but the first are in random order.
@@ -64,6 +64,7 @@ mod ledger;
 #[cfg(test)]
 mod lost_quorum;
 mod members;
+mod operator;
 #[cfg(test)]
 mod prompt;
 // The program of a replica, which is an example of its own.

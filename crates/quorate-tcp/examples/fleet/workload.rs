@@ -6,11 +6,13 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use quorate_tcp::Tls;
 use quorate_tcp::internals::{
     ProcessCluster, ProcessOutput, ProcessSignal, TestAuthority, reserve_port,
 };
 
 use super::ledger::WriteLog;
+use super::operator::OperatorPorts;
 
 /// The usual number of replicas.
 pub(crate) const MEMBERS: usize = 3;
@@ -79,6 +81,8 @@ pub(crate) struct FleetWorkload {
     responses: BTreeMap<(usize, String), String>,
     /// The certificates of the replicas.
     authority: TestAuthority,
+    /// The certificate of the operator, and its authority.
+    operator: (Tls, TestAuthority),
 }
 
 /// A replica, which may be running.
@@ -102,6 +106,8 @@ pub(crate) struct Machine {
 struct RunningReplica {
     process_number: u64,
     is_open: bool,
+    /// Without these, the program reads the requests of an operator from its input too.
+    ports: Option<OperatorPorts>,
     pending_writes: usize,
     next_write_at: Instant,
     last_write_at: Option<Instant>,
@@ -110,6 +116,9 @@ struct RunningReplica {
 impl FleetWorkload {
     /// Creates a cluster without replicas.
     pub(crate) fn new(options: WorkloadOptions) -> Self {
+        let (authority, operators) = (TestAuthority::new(), TestAuthority::new());
+        operators.issue("operator", 2090);
+        fs::copy(operators.dir().join("ca.pem"), authority.dir().join("operators.pem")).unwrap();
         Self {
             processes: ProcessCluster::new(),
             addresses: (0..ADDRESSES).map(|_| format!("127.0.0.1:{}", reserve_port())).collect(),
@@ -124,7 +133,8 @@ impl FleetWorkload {
             has_job_leader: false,
             items: Vec::new(),
             responses: BTreeMap::new(),
-            authority: TestAuthority::new(),
+            operator: (operators.read("operator", &authority), operators),
+            authority,
             options,
         }
     }
@@ -171,6 +181,7 @@ impl FleetWorkload {
             *running = Some(RunningReplica {
                 process_number: self.processes.process_number(name).expect("it has started"),
                 is_open: false,
+                ports: None,
                 pending_writes: 0,
                 next_write_at: Instant::now(),
                 last_write_at: None,
@@ -302,13 +313,26 @@ impl FleetWorkload {
         commands: &[(usize, &str)],
     ) -> Vec<Result<String, String>> {
         self.items.clear();
+        let mut requests = BTreeMap::new();
         for &(member, command) in commands {
             self.run_until("the start of a replica", |cluster| {
                 cluster.machines[member].running.as_ref().is_some_and(|it| it.is_open)
             });
-            self.processes.process(&self.machines[member].name).send_line(command);
+            let Machine { name, running, .. } = &self.machines[member];
+            let (ports, dir) = (running.as_ref().and_then(|it| it.ports), self.processes.dir(name));
+            match ports.and_then(|ports| ports.start(command, &self.operator.0, &dir)) {
+                Some(request) => drop(requests.insert((member, command.to_owned()), request)),
+                None => self.processes.process(name).send_line(command),
+            }
         }
         let wait = |&(member, command): &(usize, &str)| {
+            if let Some(request) = requests.remove(&(member, command.to_owned())) {
+                self.run_until(command, |_| request.is_finished());
+                let result = request.join().expect("the request has panicked");
+                return result
+                    .map(|()| String::new())
+                    .map_err(|it| format!("{command}, but got {it}"));
+            }
             let key = (member, command.split(' ').take(2).collect::<Vec<_>>().join(" "));
             self.run_until(command, |cluster| cluster.responses.contains_key(&key));
             let name = &self.machines[member].name;
@@ -444,7 +468,9 @@ impl FleetWorkload {
             self.jobs.insert(revision, token);
             self.has_job_leader |= replica.is_some();
         } else if command.ends_with(" is open") {
-            replica.into_iter().for_each(|replica| replica.is_open = true);
+            replica
+                .into_iter()
+                .for_each(|it| (it.is_open, it.ports) = (true, OperatorPorts::parse(response)));
         } else {
             self.responses.insert((member, command.to_owned()), response.to_owned());
         }
@@ -459,7 +485,8 @@ impl FleetWorkload {
             .args((self.options.arguments)(address, &self.addresses))
             .args(self.options.settings)
             .args(settings)
-            .env("TLS_DIR", self.authority.dir());
+            .env("TLS_DIR", self.authority.dir())
+            .env("PORTS", ["127.0.0.1:0"; 3].join(","));
         command
     }
 

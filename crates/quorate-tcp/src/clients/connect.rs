@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use quorate::admin::Admin;
 use quorate::client::{Connector, Link};
 use quorate::{Call, Error, ErrorKind, Store};
 use tokio::runtime::{self, Handle};
@@ -77,6 +78,51 @@ pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect 
 /// ```
 pub fn connect_without_tls(seeds: impl IntoIterator<Item: AsRef<str>>) -> Connect {
     Connect(TcpConnector::new(seeds, None).map(quorate::client::connect))
+}
+
+/// Returns an [`Admin`] for each address that the ports for clients in `endpoints` resolve to.
+///
+/// The call blocks while it resolves the names, and connects to nothing. It skips a name that has
+/// no address, unless none has one. Without `tls`, the connections are neither private nor
+/// authenticated.
+///
+/// ```no_run
+/// # fn example(tls: quorate_tcp::Tls) -> quorate::Result<()> {
+/// for (address, node) in quorate_tcp::administer(["store:7001"], Some(&tls))? {
+///     println!("{address} is {}", node.summary()?.state);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// - [`is_config`](Error::is_config) if an endpoint is invalid, or there is none.
+/// - [`is_unavailable`](Error::is_unavailable) if no name has an address.
+pub fn administer(
+    endpoints: impl IntoIterator<Item: AsRef<str>>,
+    tls: Option<&Tls>,
+) -> quorate::Result<Vec<(SocketAddr, Admin)>> {
+    let all = TcpConnector::new(endpoints, tls.cloned())?;
+    let (mut nodes, mut failures) = (Vec::new(), Vec::new());
+    for endpoint in all.dialer.resolvers.iter().map(|resolver| resolver.host()) {
+        let host = parts(endpoint).next().map_or("", AddressPart::host);
+        match endpoint.to_socket_addrs() {
+            Ok(found) => nodes.extend(found.map(|address| (address, host.to_owned()))),
+            Err(error) => failures.push(format!("cannot resolve {endpoint}: {error}")),
+        }
+    }
+    if nodes.is_empty() {
+        return Err(Error::new(ErrorKind::Unavailable, failures.join("; ")));
+    }
+    nodes.sort_unstable();
+    nodes.dedup_by_key(|(address, _)| *address);
+    let admin = |(address, host)| {
+        let (fixed, runtime) = (Some((address, host)), all.dialer.runtime.clone());
+        let dialer = ClientDialer { resolvers: Vec::new(), fixed, tls: tls.cloned(), runtime };
+        (address, Admin::new(TcpConnector { _certificates: None, dialer: Arc::new(dialer) }))
+    };
+    Ok(nodes.into_iter().map(admin).collect())
 }
 
 /// A future that returns the [`Store`] of a client, created by [`connect`].
@@ -147,7 +193,7 @@ impl TcpConnector {
         let monitor = tls.clone().map(|tls| async { match tls.0.monitor().await {} });
         Ok(Self {
             _certificates: monitor.map(|monitor| ScopedTask::spawn(&runtime.handle, monitor)),
-            dialer: Arc::new(ClientDialer { resolvers, tls, runtime }),
+            dialer: Arc::new(ClientDialer { resolvers, fixed: None, tls, runtime }),
         })
     }
 }
@@ -187,6 +233,8 @@ fn shared_resolver(host: &str, runtime: &Handle) -> Arc<HostResolver> {
 struct ClientDialer {
     /// One for each seed.
     resolvers: Vec<Arc<HostResolver>>,
+    /// The only address to connect to, and the name of its host.
+    fixed: Option<(SocketAddr, String)>,
     tls: Option<Tls>,
     runtime: ChosenRuntime,
 }
@@ -222,6 +270,9 @@ impl ClientDialer {
 
     /// Resolves the seeds, and returns the address at a position and the host of its seed.
     async fn choose_address(&self, position: usize) -> io::Result<(SocketAddr, &str)> {
+        if let Some((address, host)) = &self.fixed {
+            return Ok((*address, host));
+        }
         if self.resolvers.iter().all(|resolver| resolver.known_addresses().is_empty()) {
             join_all(self.resolvers.iter().map(|resolver| resolver.resolve())).await;
         } else {
@@ -265,7 +316,7 @@ mod tests {
             Arc::new(HostResolver::with_lookup("unknown:1", Arc::new(|_| Ok(Vec::new())))),
         ];
         let runtime = ChosenRuntime::shared().unwrap();
-        let dialer = ClientDialer { resolvers, tls: None, runtime };
+        let dialer = ClientDialer { resolvers, fixed: None, tls: None, runtime };
         for address in [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 1))) {
             answer.send(vec![address]).unwrap();
             let learn = async {

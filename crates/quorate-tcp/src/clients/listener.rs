@@ -164,7 +164,7 @@ impl fmt::Debug for ClientListener {
 }
 
 /// Binds the first address that works, like [`std::net::TcpListener`], whose queue is too short.
-fn bind(addresses: impl ToSocketAddrs) -> io::Result<TcpListener> {
+pub(crate) fn bind(addresses: impl ToSocketAddrs) -> io::Result<TcpListener> {
     let listen = |address: SocketAddr| {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         // On Windows, this option would let another process take the port.

@@ -7,7 +7,7 @@ use super::history::sector_checksum;
 use super::{CLUSTER, VOTERS, incarnation};
 use quorate::internals::checksum;
 
-/// Record kinds, as defined in `docs/on-disk.md`.
+/// Record kinds, as defined in `docs/internals/on-disk.md`.
 const HARD_STATE: u8 = 3;
 const LOG_START: u8 = 4;
 const SEAL: u8 = 5;

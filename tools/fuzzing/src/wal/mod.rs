@@ -1,6 +1,6 @@
 //! The target `wal_scan`: opens a log with damaged or generated files.
 //!
-//! Guarantees (`docs/on-disk.md`, `DUR-11`, `DUR-12`):
+//! Guarantees (`docs/internals/on-disk.md`, `DUR-11`, `DUR-12`):
 //! - Whatever the files contain, the directory opens or is rejected as corrupt, foreign or of a
 //!   newer format, with an error that names a file. The entries of an opened log have no gaps,
 //!   their terms do not decrease, and the commit index is within the log. The log accepts another

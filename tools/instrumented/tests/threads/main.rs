@@ -10,7 +10,7 @@
 //! code. Each function in [`scenario`] is a short test of one interaction between threads, with one
 //! or two nodes. Each test runs with many schedules from a fixed seed.
 //!
-//! `docs/testing.md` describes what the tests cover, and how to replay a failure.
+//! `docs/internals/testing.md` describes what the tests cover, and how to replay a failure.
 #![allow(
     dead_code,
     unfulfilled_lint_expectations,

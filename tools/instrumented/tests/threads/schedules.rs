@@ -1,7 +1,7 @@
 //! Runs each scenario with schedules from a fixed seed.
 //!
-//! The section "Threads under shuttle" in `docs/testing.md` describes what the scenarios show, and
-//! how to replay a failure.
+//! The section "Threads under shuttle" in `docs/internals/testing.md` describes what the scenarios
+//! show, and how to replay a failure.
 
 use std::env::var;
 use std::path::Path;

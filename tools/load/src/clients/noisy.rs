@@ -85,7 +85,7 @@ fn options_for(offender: Offender, options: &LoadOptions) -> LoadOptions {
     options
 }
 
-/// Returns the memory that `docs/operations.md` gives for a member of this workload.
+/// Returns the memory that `docs/reference/limits.md` gives for a member of this workload.
 fn limit_mb(options: &LoadOptions) -> f64 {
     let (keys, log, pending, clients) = (64, 2 * 32, 3 * 64, 4 * 11);
     f64::from(keys + options.value_memory_mib.unwrap_or(256) + log + pending + clients)

@@ -11,8 +11,8 @@
 //!                                  └ atomic: a revision is never split
 //! ```
 //!
-//! Each error message starts with the name of the violated property of `INV-7`. `docs/testing.md`
-//! lists the properties.
+//! Each error message starts with the name of the violated property of `INV-7`.
+//! `docs/internals/testing.md` lists the properties.
 
 use std::fmt;
 

@@ -52,8 +52,11 @@ impl Endpoints {
     }
 
     fn connect(&self, slot: usize) {
-        let (kind, access) =
-            if slot == 0 { (GUEST, guest_access()) } else { ("app", Access::all()) };
+        let (kind, access) = if slot == 0 {
+            (GUEST, guest_access())
+        } else {
+            ("app", Access::all().administration())
+        };
         let name = format!("{kind}{}", self.cluster.shared.world.lock().clients.len());
         let (position, connect) = self.cluster.start_client(&name, access);
         let (process, endpoints) = (self.cluster.client_process(position), self.clone());

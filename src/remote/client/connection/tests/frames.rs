@@ -68,6 +68,7 @@ fn lookups() -> Vec<Lookup> {
         Lookup::AwaitKeyGone(key),
         Lookup::AwaitJob("queue".into()),
         Lookup::Clock,
+        Lookup::ClientNames(vec![LEASE]),
     ]
 }
 
@@ -105,6 +106,7 @@ fn the_frames_of_a_client_match_their_fixture() {
         ClientFrame::Pull { id: 1 },
         ClientFrame::Cancel { id: 1 },
         lookup(None),
+        ClientFrame::Administer { formats },
     ];
     frames.extend(lookups().iter().map(|it| lookup(Some(it.encode()))));
     let encode = |frame: &ClientFrame| {
@@ -261,6 +263,7 @@ fn responses() -> Vec<Response> {
         Response::Hash(KeyHash { current: revision, value: 1, revision: EARLIER, compacted }),
         Response::MemberNames([(MEMBER, "name".to_owned())].into_iter().collect()),
         Response::Clock(7),
+        Response::ClientNames(vec![(LEASE, "name".to_owned())]),
     ];
     responses.extend(errors().into_iter().map(Response::Failed));
     responses.extend(command_responses().into_iter().map(Response::Applied));
@@ -276,6 +279,7 @@ fn the_frames_of_a_member_match_their_fixture() {
         election_timeout: Duration::from_secs(4),
         min_ttl: Duration::from_secs(5),
         min_session_ttl: Duration::from_secs(6),
+        slow_call_threshold: Duration::from_secs(7),
         ..Limits::default()
     };
     let tombstone = Record::tombstone(&mut RecordPages::default(), b"key", (REVISION, 1));

@@ -1,0 +1,52 @@
+//! The command `backup`, which is the only one that creates a file.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use clap::ArgMatches;
+use quorate::Backup;
+
+use crate::cluster::Cluster;
+use crate::output::Output;
+use crate::{commands, rows};
+
+/// Writes a temporary file, and gives it its name when it is durable and verified.
+pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
+    let output = commands::path_of(arguments, "output");
+    ensure!(output != "-", "a backup cannot go to the standard output: name a file");
+    let output = std::path::absolute(output)?;
+    let failed = || format!("cannot create {}", output.display());
+    ensure!(output.symlink_metadata().is_err(), "{} exists: choose a new name", output.display());
+    let dir = output.parent().unwrap_or(Path::new(".")).canonicalize().with_context(failed)?;
+    for input in ["path", "wal-dir"].into_iter().filter_map(|it| arguments.get_one::<PathBuf>(it)) {
+        let is_inside = input.canonicalize().is_ok_and(|input| dir.starts_with(input));
+        ensure!(!is_inside, "{} is inside the input: choose another directory", output.display());
+    }
+    // The file remains if a signal ends the program, so its name begins with that of the output.
+    let name = output.file_name().unwrap_or_default();
+    let file = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(&dir);
+    let file = file.with_context(failed)?;
+    let rescue = if arguments.contains_id("path") {
+        // The state is dropped here, because the verification needs as much memory again.
+        let rescue = commands::load(arguments, commands::INPUT, out)?.write_backup(file.as_file());
+        if rescue.as_ref().is_err_and(quorate::Error::is_corrupt) {
+            out.note("`verify` lists the lost values, and --salvage leaves them out");
+        }
+        Some(rescue?)
+    } else {
+        Cluster::new(arguments)?.choose(out)?.admin.backup(file.as_file())?;
+        None
+    };
+    file.as_file().sync_all().with_context(failed)?;
+    let backup = Backup::read(file.path()).wait()?;
+    file.persist_noclobber(&output).map_err(|it| it.error).with_context(failed)?;
+    #[cfg(unix)]
+    std::fs::File::open(&dir).and_then(|dir| dir.sync_all()).with_context(failed)?;
+    out.record(rows::backup(&backup, rescue.as_ref()));
+    if rescue.is_some_and(|it| it.is_history_lost) {
+        out.note(
+            "warning: a value is lost, so the backup has no history and lacks the `lost_keys`",
+        );
+    }
+    Ok(())
+}

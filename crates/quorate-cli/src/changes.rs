@@ -1,0 +1,158 @@
+//! The commands that use a running cluster as an ordinary client.
+
+use std::io::{Read, stdin};
+
+use anyhow::Result;
+use clap::ArgMatches;
+use quorate::queue::{JobInfo, JobState, Queue};
+use quorate::{KeyRange, LeaseId, Revision};
+
+use crate::cluster::Cluster;
+use crate::commands::range;
+use crate::output::Field::Number;
+use crate::output::Output;
+use crate::rows;
+use crate::text::escape;
+
+/// No member accepts a larger request.
+const MAX_VALUE_BYTES: u64 = 64 << 20;
+
+/// The number of keys that the question before a revocation names.
+const NAMED_KEYS: usize = 5;
+
+const PAGE_JOBS: usize = 1_000;
+
+fn bytes<'a>(arguments: &'a ArgMatches, name: &str) -> Option<&'a Vec<u8>> {
+    arguments.get_one(name)
+}
+
+pub(crate) fn put(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
+    let key = bytes(arguments, "key").expect("it is required");
+    let mut value = bytes(arguments, "value").cloned().unwrap_or_default();
+    if !arguments.contains_id("value") {
+        stdin().take(MAX_VALUE_BYTES + 1).read_to_end(&mut value)?;
+    }
+    let done = cluster.store(out)?.put(key, value).timeout(cluster.timeout).wait()?;
+    out.record(vec![("revision", Number(done.header.revision.get()))]);
+    Ok(())
+}
+
+fn selected(arguments: &ArgMatches) -> KeyRange {
+    bytes(arguments, "key").map_or_else(|| range(arguments), KeyRange::key)
+}
+
+/// Returns whether there was a key to delete.
+pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
+    let (store, range) = (cluster.store(out)?, selected(arguments));
+    // A client can have the right to delete keys, but not to read them.
+    match store.range(range.clone()).count_only().wait().map(|found| found.count) {
+        Ok(0) => {}
+        Ok(count) if range.single().is_none() => {
+            out.confirm(format_args!("delete the keys in {range:?}, which are {count}"))?;
+        }
+        Err(error) if !error.is_permission_denied() => return Err(error.into()),
+        _ => out.confirm(format_args!("delete {range:?}"))?,
+    }
+    let done = store.delete(range).timeout(cluster.timeout).wait()?;
+    let revision = Number(done.header.revision.get());
+    out.record(vec![("deleted", Number(done.deleted)), ("revision", revision)]);
+    Ok(done.deleted > 0)
+}
+
+/// Prints changes until the output is closed.
+pub(crate) fn watch(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
+    let mut watch = cluster.store(out)?.watch(selected(arguments));
+    if let Some(revision) = arguments.get_one("revision") {
+        watch = watch.from_revision(Revision::new(*revision));
+    }
+    for batch in watch.start()? {
+        if !batch?.events().iter().all(|event| out.line(rows::event(event))) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the lease has existed.
+pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
+    let (store, lease) =
+        (cluster.store(out)?, *arguments.get_one::<LeaseId>("lease").expect("it is required"));
+    let found = store.time_to_live(lease).keys().wait()?;
+    if found.granted.is_none() {
+        out.note("the lease does not exist, or this client may not see it");
+        return Ok(false);
+    }
+    let mut keys = Vec::from_iter(found.keys.iter().take(NAMED_KEYS).map(|key| escape(key)));
+    keys.extend((found.keys.len() > NAMED_KEYS).then(|| "..".to_owned()));
+    out.confirm(format_args!(
+        "end the session {lease} with its locks and claims, and delete its {} keys [{}]",
+        found.keys.len(),
+        keys.join(", ")
+    ))?;
+    store.revoke(lease).timeout(cluster.timeout).wait()?;
+    Ok(true)
+}
+
+/// Returns whether all named jobs were dead letters.
+pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
+    let Some((command, arguments)) = arguments.subcommand().filter(|it| it.0 != "counts") else {
+        let overview = crate::commands::overview(cluster, out)?;
+        out.rows(overview.queues.iter().map(rows::queue));
+        return Ok(true);
+    };
+    let (store, scope) = (cluster.store(out)?, bytes(arguments, "scope"));
+    let name = bytes(arguments, "queue").expect("it is required");
+    let queue = scope.map_or_else(|| store.clone(), |scope| store.scoped(scope)).queue(name);
+    if command == "list" {
+        let all = [JobState::Dead, JobState::Claimed, JobState::Ready, JobState::Delayed];
+        let wanted = arguments.get_one::<String>("state");
+        for state in
+            all.into_iter().filter(|it| wanted.is_none_or(|name| name == rows::job_state(*it)))
+        {
+            for_each_job(&queue, state, |job| out.row(rows::job(job)))?;
+        }
+        return Ok(true);
+    }
+    let mut ids =
+        Vec::from_iter(arguments.get_many::<String>("ids").into_iter().flatten().cloned());
+    if arguments.get_flag("all") {
+        for_each_job(&queue, JobState::Dead, |job| {
+            ids.push(job.id.clone());
+            true
+        })?;
+    }
+    if command == "delete" && !ids.is_empty() {
+        let (count, name) = (ids.len(), escape(name));
+        out.confirm(format_args!(
+            "delete {count} dead jobs of the queue {name}, with their values"
+        ))?;
+    }
+    let mut changed = 0;
+    for id in &ids {
+        let is_dead =
+            || queue.info(id).wait().map(|it| it.is_some_and(|it| it.state == JobState::Dead));
+        let is_changed = match command {
+            "retry" => queue.retry(id).wait()?,
+            _ => is_dead()? && queue.cancel(id).wait()?,
+        };
+        changed += u64::from(is_changed);
+        if !is_changed {
+            out.note(format_args!("{id} is not a dead job of this queue"));
+        }
+    }
+    out.record(vec![("jobs", Number(changed))]);
+    Ok(changed == ids.len() as u64)
+}
+
+/// Visits the jobs in a state, until `visit` returns false.
+fn for_each_job(
+    queue: &Queue,
+    state: JobState,
+    mut visit: impl FnMut(&JobInfo) -> bool,
+) -> Result<()> {
+    let mut page = queue.list(state).limit(PAGE_JOBS).wait()?;
+    while let Some(last) = page.last().filter(|_| page.iter().all(&mut visit)) {
+        page = queue.list(state).limit(PAGE_JOBS).after(&last.id).wait()?;
+    }
+    Ok(())
+}

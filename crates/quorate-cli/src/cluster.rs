@@ -1,0 +1,142 @@
+//! Connects to a running cluster, and chooses the node for a request.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, channel};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, bail, ensure};
+use clap::ArgMatches;
+use quorate::admin::{Admin, NodeSummary};
+use quorate::{Error, Store};
+use quorate_tcp::Tls;
+
+use crate::output::Output;
+
+/// The endpoints of a cluster.
+pub(crate) struct Cluster {
+    endpoints: Vec<String>,
+    tls: Option<Tls>,
+    pub(crate) timeout: Duration,
+    /// The name of the only node that may be chosen.
+    node: Option<String>,
+}
+
+/// A node that has answered.
+pub(crate) struct ClusterNode {
+    pub(crate) address: SocketAddr,
+    pub(crate) admin: Admin,
+    pub(crate) summary: NodeSummary,
+}
+
+pub(crate) type NodeAnswer = Result<ClusterNode, (SocketAddr, Error)>;
+
+impl Cluster {
+    pub(crate) fn new(arguments: &ArgMatches) -> Result<Self> {
+        let endpoints = arguments.get_many::<String>("endpoints").into_iter().flatten();
+        let endpoints: Vec<_> = endpoints.filter(|it| !it.is_empty()).cloned().collect();
+        ensure!(
+            !endpoints.is_empty(),
+            "no cluster is named: pass the members' ports for clients as --endpoints, or set \
+             QUORATE_ENDPOINTS"
+        );
+        let files = ["tls-ca", "tls-cert", "tls-key"].map(|it| arguments.get_one::<PathBuf>(it));
+        let tls = match files {
+            _ if arguments.get_flag("no-tls") => None,
+            [Some(ca), Some(certificate), Some(key)] => {
+                Some(Tls::from_pem_files(ca, certificate, key)?)
+            }
+            _ => bail!("pass --tls-ca, --tls-cert and --tls-key, or --no-tls"),
+        };
+        let timeout = Duration::from_secs(*arguments.get_one("timeout").expect("it has a default"));
+        Ok(Self { endpoints, tls, timeout, node: arguments.get_one("node").cloned() })
+    }
+
+    /// Connects as an ordinary client, which needs a quorum.
+    pub(crate) fn store(&self, out: &mut Output) -> Result<Store> {
+        // This reports a wrong port or certificate at once, and says why there is no quorum.
+        let node = self.choose(out)?;
+        if node.summary.data_age.is_some() {
+            out.note("waiting for a quorum: `quorate status` says what is missing");
+        }
+        let connect = match &self.tls {
+            Some(tls) => quorate_tcp::connect(&self.endpoints, tls.clone()),
+            None => quorate_tcp::connect_without_tls(&self.endpoints),
+        };
+        Ok(connect.timeout(self.timeout).wait()?)
+    }
+
+    /// Asks all nodes at once. The answers arrive in any order.
+    pub(crate) fn ask_all(&self) -> Result<Receiver<NodeAnswer>> {
+        let (sender, answers) = channel();
+        for (address, admin) in quorate_tcp::administer(&self.endpoints, self.tls.as_ref())? {
+            let (sender, admin) = (sender.clone(), admin.timeout(self.timeout));
+            thread::Builder::new().spawn(move || {
+                let answer = admin.summary().map(|summary| ClusterNode { address, admin, summary });
+                drop(sender.send(answer.map_err(|error| (address, error))));
+            })?;
+        }
+        Ok(answers)
+    }
+
+    /// Returns a node with current data. Without one, warns and returns the most recent node.
+    pub(crate) fn choose(&self, out: &mut Output) -> Result<ClusterNode> {
+        let node = self.choose_among(self.ask_all()?)?;
+        if let Some(age) = node.summary.data_age {
+            let (name, age) = (&node.summary.name, age.as_secs());
+            out.note(format_args!(
+                "warning: {name} has no quorum: its data is at least {age} s old"
+            ));
+        }
+        Ok(node)
+    }
+
+    pub(crate) fn choose_among(
+        &self,
+        answers: impl IntoIterator<Item = NodeAnswer>,
+    ) -> Result<ClusterNode> {
+        let (mut nodes, mut failures) = (Vec::new(), Vec::new());
+        for answer in answers {
+            match (answer, &self.node) {
+                (Ok(node), Some(name)) if node.summary.name == *name => return Ok(node),
+                (Ok(node), None) if node.summary.data_age.is_none() => return Ok(node),
+                (Ok(node), _) => nodes.push(node),
+                (Err(failure), _) => failures.push(failure),
+            }
+        }
+        if let Some(name) = self.node.as_ref().filter(|_| !nodes.is_empty()) {
+            let names: Vec<_> = nodes.iter().map(|node| &*node.summary.name).collect();
+            bail!("no node named {name:?} has answered, only {}", names.join(", "));
+        }
+        let newest = nodes.into_iter().max_by_key(|node| node.summary.store.applied);
+        newest.ok_or_else(|| no_answer(failures))
+    }
+
+    /// Returns the node that `--node` names, or else the only one.
+    pub(crate) fn only_node(&self) -> Result<ClusterNode> {
+        let answers = self.ask_all()?;
+        if self.node.is_some() {
+            return self.choose_among(answers);
+        }
+        let answers = Vec::from_iter(answers);
+        let names = answers.iter().flatten().map(|node| &*node.summary.name);
+        let names = Vec::from_iter(names).join(", ");
+        ensure!(
+            answers.len() == 1 || names.is_empty(),
+            "this request goes to exactly one node: pass --node with one of {names}"
+        );
+        self.choose_among(answers)
+    }
+}
+
+/// Returns an error with the reason for each address. A refusal decides its kind.
+fn no_answer(mut failures: Vec<(SocketAddr, Error)>) -> anyhow::Error {
+    failures.sort_by_key(|(address, error)| (!error.is_permission_denied(), *address));
+    let Some(kind) = failures.first().map(|(_, error)| error.kind()) else {
+        return anyhow!("no node has answered");
+    };
+    let reasons = failures.iter().map(|(address, error)| format!("{address}: {error}"));
+    let text = format!("no node has answered: {}", Vec::from_iter(reasons).join("; "));
+    Error::new(kind, text).into()
+}

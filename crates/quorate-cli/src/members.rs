@@ -1,0 +1,97 @@
+//! The commands about the nodes of a running cluster.
+
+use std::fs::File;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::ArgMatches;
+use quorate::admin::{MemberSummary, NodeSummary};
+use quorate::members::MemberRole;
+
+use crate::cluster::Cluster;
+use crate::output::Output;
+use crate::rows;
+
+/// Describes the best node, and lists all that have answered. Returns whether all is well.
+pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
+    let mut answers = Vec::from_iter(cluster.ask_all()?);
+    answers.sort_by_key(|answer| answer.as_ref().map_or_else(|it| it.0, |it| it.address));
+    let nodes = answers.iter().map(rows::node).collect();
+    // A slow or full disk is an alarm only on its own node.
+    let alarms = answers.iter().flatten().flat_map(|node| {
+        node.summary.alarms.iter().map(|alarm| rows::alarm(&node.summary.name, alarm))
+    });
+    let alarms = Vec::from_iter(alarms);
+    let is_well = alarms.is_empty() && answers.iter().all(Result::is_ok);
+    let node = cluster.choose_among(answers)?;
+    out.record(rows::cluster_status(&node.summary, nodes, alarms));
+    Ok(is_well)
+}
+
+pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
+    let open = |path: &PathBuf| {
+        ensure!(path.is_file(), "{} is not a regular file", path.display());
+        File::open(path).with_context(|| format!("cannot open {}", path.display()))
+    };
+    let backup = arguments.get_one::<PathBuf>("from").map(open).transpose()?;
+    let node = cluster.only_node()?;
+    let (name, result) = (
+        &node.summary.name,
+        match backup {
+            Some(file) => node.admin.found_from(&file, file.metadata()?.len()),
+            None => node.admin.found(),
+        },
+    );
+    result.map_err(|error| {
+        let text = if error.is_unknown() {
+            format!("{name} may have founded a cluster: check `quorate status` before a retry")
+        } else {
+            format!("{name} has founded no cluster")
+        };
+        anyhow::Error::new(error).context(text)
+    })?;
+    out.note(format_args!("{name} has founded a cluster: it opens when most voters have joined"));
+    Ok(())
+}
+
+pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
+    let node = cluster.choose(out)?;
+    let summary = &node.summary;
+    match arguments.subcommand() {
+        None | Some(("list", _)) => _ = out.rows(summary.members.iter().map(rows::running_member)),
+        Some(("remove", arguments)) => {
+            let MemberSummary { id, name, role, .. } = find(summary, arguments)?;
+            out.confirm(format_args!("remove the {role} {name} ({id}), whose node then halts"))?;
+            node.admin.remove_member(*id)?;
+        }
+        Some(("set-voters", arguments)) => {
+            let (count, before) =
+                (*arguments.get_one("count").expect("it is required"), summary.target_voters);
+            if count < before {
+                out.confirm(format_args!("reduce the number of voters from {before} to {count}"))?;
+            }
+            node.admin.set_voters(count)?;
+        }
+        Some(("transfer", arguments)) => {
+            let to = find(summary, arguments)?;
+            ensure!(to.role == MemberRole::Voter, "{} is a {}, not a voter", to.name, to.role);
+            let leads =
+                |it: &NodeSummary| it.members.iter().any(|own| own.is_leader && own.id == it.id);
+            let leader = cluster.ask_all()?.into_iter().flatten().find(|it| leads(&it.summary));
+            leader.context("no endpoint is that of the leader")?.admin.transfer_leader(to.id)?;
+        }
+        Some(_) => unreachable!("clap accepts no other command"),
+    }
+    Ok(())
+}
+
+fn find<'a>(summary: &'a NodeSummary, arguments: &ArgMatches) -> Result<&'a MemberSummary> {
+    let wanted = arguments.get_one::<String>("member").expect("it is required");
+    let members = summary.members.iter();
+    let found = members.filter(|it| it.name == *wanted || it.id.to_string() == *wanted);
+    match Vec::from_iter(found)[..] {
+        [member] => Ok(member),
+        [] => bail!("no member has the name or the id {wanted:?}: see `quorate members`"),
+        _ => bail!("several members have the name {wanted:?}: pass an id from `quorate members`"),
+    }
+}

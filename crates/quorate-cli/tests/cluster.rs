@@ -1,0 +1,230 @@
+//! Runs the program against three processes, over TLS.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::unwrap_used,
+    reason = "a test may use files, processes and clocks"
+)]
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, fs};
+
+use quorate::{Access, Config, Node, Store};
+use quorate_tcp::internals::{ProcessCluster, TestAuthority, reserve_port};
+use quorate_tcp::{TcpTransport, Tls};
+use serde_json::Value;
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// The process of a member, which runs until its input ends.
+#[test]
+#[ignore = "the other test starts it"]
+fn member() {
+    let Ok(arguments) = env::var("MEMBER") else { return };
+    let [name, own, clients, seeds, tls, clients_ca] = Vec::from_iter(arguments.split('\n'))[..]
+    else {
+        panic!("invalid arguments: {arguments}");
+    };
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+    let [certificate, key] = ["pem", "key"].map(|end| format!("{tls}/{name}.{end}"));
+    let tls = Tls::from_pem_files(format!("{tls}/ca.pem"), certificate, key).unwrap();
+    let config = Config::new(name, "data").address(own).seeds(seeds.split(',')).voters(3);
+    let config = config.promotion_delay(Duration::from_millis(100));
+    let node = Node::open(config, TcpTransport::bind(own, tls.clone()).unwrap()).wait().unwrap();
+    let access = |name: &str| match name {
+        "operator" => Some(Access::all().administration()),
+        "worker" => Some(Access::all()),
+        _ => None,
+    };
+    let tls = tls.for_clients(clients_ca).unwrap();
+    let _port = quorate_tcp::serve_clients(&node, clients, tls, access).unwrap();
+    tracing::info!("listening for clients");
+    std::io::stdin().lines().for_each(drop);
+}
+
+struct Deployment {
+    processes: ProcessCluster,
+    members: TestAuthority,
+    clients: TestAuthority,
+    member_ports: [String; 3],
+    endpoints: [String; 3],
+}
+
+impl Deployment {
+    fn start() -> Self {
+        let ports = || NAMES.map(|_| format!("127.0.0.1:{}", reserve_port()));
+        let (members, clients) = (TestAuthority::new(), TestAuthority::new());
+        let (mut processes, member_ports, endpoints) = (ProcessCluster::new(), ports(), ports());
+        ["operator", "worker", "stranger"].iter().for_each(|name| clients.issue(name, 2090));
+        let ca = clients.dir().join("ca.pem").display().to_string();
+        let (seeds, tls) = (member_ports.join(","), members.dir().display().to_string());
+        for (at, name) in NAMES.into_iter().enumerate() {
+            members.issue(name, 2090);
+            let mut command = Command::new(env::current_exe().unwrap());
+            command.args(["member", "--exact", "--ignored", "--nocapture"]);
+            let arguments = [name, &member_ports[at], &endpoints[at], &seeds, &tls, &ca];
+            command.env("MEMBER", arguments.join("\n"));
+            processes.start(name, command).wait_for("listening for clients");
+        }
+        Self { processes, members, clients, member_ports, endpoints }
+    }
+
+    fn command(&self, client: &str, line: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+        command.current_dir(self.processes.root()).args(line.split(' ')).stdin(Stdio::null());
+        command.env("QUORATE_ENDPOINTS", self.endpoints.join(","));
+        command.env("QUORATE_TLS_CA", self.members.dir().join("ca.pem"));
+        command.env("QUORATE_TLS_CERT", self.clients.dir().join(format!("{client}.pem")));
+        command.env("QUORATE_TLS_KEY", self.clients.dir().join(format!("{client}.key")));
+        command
+    }
+
+    fn run(&self, client: &str, line: &str) -> (i32, String) {
+        let out = self.command(client, line).output().unwrap();
+        (out.status.code().unwrap(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
+    }
+
+    #[track_caller]
+    fn check_as(&self, client: &str, line: &str, code: i32, expected: &str) -> String {
+        let (found, text) = self.run(client, line);
+        assert!(found == code && text.contains(expected), "{line}: exit code {found}: {text}");
+        text
+    }
+
+    #[track_caller]
+    fn check(&self, line: &str, code: i32, expected: &str) -> String {
+        self.check_as("operator", line, code, expected)
+    }
+
+    /// Repeats a command until its output has a text `count` times.
+    #[track_caller]
+    fn wait_for(&self, line: &str, expected: &str, count: usize) {
+        let deadline = Instant::now() + MINUTE;
+        loop {
+            let text = self.run("operator", line).1;
+            if text.matches(expected).count() == count {
+                return;
+            }
+            assert!(Instant::now() < deadline, "{line}: no {expected:?} in {text}");
+        }
+    }
+
+    fn worker(&self) -> Store {
+        quorate_tcp::connect(&self.endpoints, self.clients.read("worker", &self.members))
+            .wait()
+            .unwrap()
+    }
+}
+
+#[test]
+fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
+    let mut cluster = Deployment::start();
+    cluster.check("status", 1, "searching");
+    cluster.check("found", 2, "exactly one node");
+    cluster.check_as("worker", "found --node a", 3, "administration");
+    cluster.check("found --node a", 0, "a has founded");
+    cluster.wait_for("members --json", r#""role":"voter""#, 3);
+    cluster.check("found --node b", 2, "has founded no cluster");
+    bad_connections_get_clear_errors(&cluster);
+    keys_are_written_and_watched(&cluster);
+    locks_and_jobs_are_found_and_freed(&cluster);
+
+    cluster.check("members transfer b", 0, "");
+    cluster.wait_for("members --json", r#""leader":true,"name":"b""#, 1);
+    for line in
+        ["backup saved", "members remove c -y", "members set-voters 5", "members transfer a"]
+    {
+        cluster.check_as("worker", line, 3, "\"worker\" may not");
+    }
+    cluster.check("members remove c", 2, "--yes");
+    cluster.check("backup saved --node a", 0, "revision");
+    assert!(cluster.processes.log("a").contains(r#"client="operator" action="make a backup""#));
+    for (command, key) in [("keys", ""), ("history", " color"), ("usage", ""), ("locks", "")] {
+        let (line, in_backup) = (&format!("{command}{key}"), format!("{command} saved{key}"));
+        assert_eq!(cluster.check(line, 0, ""), cluster.check(&in_backup, 0, ""));
+    }
+
+    NAMES[1..].iter().for_each(|name| cluster.processes.kill(name));
+    cluster.wait_for("get color", "a has no quorum", 1);
+    cluster.check("get color", 0, "green");
+    cluster.check("status", 1, "refused");
+    cluster.check("put color red --timeout 2", 4, "quorum");
+    all_members_are_lost_and_restored(&mut cluster);
+}
+
+fn bad_connections_get_clear_errors(cluster: &Deployment) {
+    cluster.check_as("stranger", "status", 3, "refuses the client");
+    let member_port = &cluster.member_ports[0];
+    cluster.check(&format!("status --endpoints {member_port}"), 4, member_port);
+    cluster.check("status --no-tls", 4, "TLS");
+    cluster.check("status --endpoints nowhere", 2, "HOST:PORT");
+}
+
+fn keys_are_written_and_watched(cluster: &Deployment) {
+    cluster.check("put color blue", 0, "revision");
+    let mut watch = cluster.command("worker", "watch color --revision 1 --json");
+    let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
+    let first = BufReader::new(watch.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    assert!(first.contains(r#""value":"blue""#), "{first}");
+    cluster.check("put color green", 0, "revision");
+    assert!(watch.wait().unwrap().success(), "a closed pipe ends the command quietly");
+
+    let mut put = cluster.command("worker", "put large");
+    let mut put = put.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    put.stdin.take().unwrap().write_all(&vec![b'x'; 900_000]).unwrap();
+    assert!(put.wait().unwrap().success());
+    assert_eq!(cluster.check("get large --raw", 0, "").len(), 900_000);
+
+    cluster.check("put old/1 x", 0, "revision");
+    cluster.check("delete --prefix old/", 2, "which are 1");
+    cluster.check("delete --prefix old/ --yes --json", 0, r#""deleted":1"#);
+    cluster.check("get old/1", 1, "does not exist");
+}
+
+fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {
+    let worker = cluster.worker();
+    let session = worker.session(MINUTE * 9).wait().unwrap();
+    let guard = worker.lock("report").acquire(&session).wait().unwrap();
+    let jobs = worker.scoped("eu/").queue("mail");
+    for id in ["1", "2", "3"] {
+        jobs.enqueue("text").id(id).wait().unwrap();
+    }
+    (0..2)
+        .for_each(|_| jobs.claim(&session).wait().unwrap().reject("no such user").wait().unwrap());
+    let _claimed = jobs.claim(&session).wait().unwrap();
+    cluster.check("queues --json", 0, r#""claimed":1,"dead":2"#);
+    cluster.check("queues list mail --scope eu/ --state dead", 0, "no such user");
+    cluster.check("queues list mail --scope eu/ --state claimed", 0, "worker");
+    cluster.check("queues retry mail --scope eu/ 1", 0, "");
+    cluster.check("queues delete mail --scope eu/ 1 --yes", 1, "not a dead job");
+    cluster.check("queues delete mail --scope eu/ --all --yes", 0, "");
+    cluster.check("queues --json", 0, r#""claimed":1,"dead":0"#);
+
+    let holder: Value = serde_json::from_str(&cluster.check("locks --json", 0, "")).unwrap();
+    assert_eq!([&holder["name"], &holder["client"]], ["report", "worker"]);
+    let lease = holder["lease"].as_str().unwrap();
+    cluster.check(&format!("revoke {lease}"), 2, "report");
+    cluster.check(&format!("revoke {lease} --yes"), 0, "");
+    guard.lost().wait();
+}
+
+fn all_members_are_lost_and_restored(cluster: &mut Deployment) {
+    cluster.processes.kill("a");
+    NAMES.iter().for_each(|name| cluster.processes.wipe(name));
+    for name in NAMES {
+        cluster.processes.restart(name).wait_for("listening for clients");
+    }
+    let (root, data) = (cluster.processes.root(), cluster.processes.dir("b").join("data"));
+    let saved = fs::read(root.join("saved")).unwrap();
+    fs::write(root.join("cut"), &saved[..saved.len() / 2]).unwrap();
+    cluster.check("found --node b --from cut", 1, "has founded no cluster");
+    cluster.check_as("worker", "found --node b --from saved", 3, "administration");
+    assert!(!data.join("upload").exists() && !data.join("identity").exists());
+    cluster.check("found --node b --from saved", 0, "b has founded");
+    cluster.wait_for("members --json", r#""role":"voter""#, 3);
+    cluster.check("get color", 0, "green");
+    cluster.check("members remove c --yes", 0, "");
+    cluster.check("completions bash", 0, "set-voters");
+}

@@ -1,0 +1,61 @@
+//! Serves the web page of a cluster with some work, whose three members run in this process.
+//!
+//! ```sh
+//! cargo run -p quorate-tcp --example overview [-- NAME]
+//! ```
+//!
+//! Each line of the input stops another member, and the end of the input ends the program. `NAME`
+//! is the name of a client, and of its lock, queue, schedule and shards.
+#![allow(clippy::disallowed_methods, clippy::print_stdout, reason = "a program, for a terminal")]
+
+use std::future::pending;
+use std::time::Duration;
+
+use quorate::schedule::Schedule;
+use quorate::{Access, LocalCluster, Store};
+use tokio::io::{AsyncBufReadExt, BufReader, stdin};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let name = std::env::args().nth(1).unwrap_or("billing".into());
+    let cluster = LocalCluster::new(3, |at, config| config.zone(format!("zone-{at}")))?;
+    for member in 0..3 {
+        cluster.start(member).await?;
+    }
+    cluster.wait_ready(HOUR).await?;
+    let (node, client) = (cluster.node(0)?, cluster.client(&name, Access::all()).await?);
+    let http = quorate_tcp::http::serve_on(&node, "127.0.0.1:0", "127.0.0.1:0")?;
+    println!("http://{}/", http.page_addr());
+
+    let member = node.store();
+    tokio::spawn(async move { tokio::try_join!(work(member, "reports"), work(client, &name)) });
+    let (mut lines, mut running) = (BufReader::new(stdin()).lines(), 3);
+    while lines.next_line().await?.is_some() && running > 1 {
+        running -= 1;
+        cluster.stop(running).await?;
+    }
+    Ok(())
+}
+
+/// Campaigns, holds a lock, owns shards, and leaves jobs in each state.
+async fn work(store: Store, name: &str) -> quorate::Result<()> {
+    let (session, jobs) = (store.session(HOUR).await?, store.queue(name));
+    let _guard = store.lock(name).acquire(&session).await?;
+    for number in 1..=7 {
+        jobs.enqueue("").id(format!("order-{number}")).await?;
+    }
+    let _claimed = jobs.claim(&session).await?;
+    jobs.claim(&session).await?.postpone(HOUR).await?;
+    if name == "reports" {
+        jobs.claim(&session).await?.reject("no such order").await?;
+    }
+    let schedule = store.schedules().run([Schedule::every(name, HOUR, jobs.enqueue(""))]);
+    let lead = store.election("cron").lead(name, async |_| pending::<quorate::Result<()>>().await);
+    let shards = store.shards("users", 16).run(name, async |shard| -> quorate::Result<()> {
+        shard.stopping().await;
+        Ok(())
+    });
+    tokio::try_join!(schedule, lead, shards).map(drop)
+}

@@ -1,0 +1,150 @@
+//! Serves the routes on two ports: the probes for anyone, and the page for this machine.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::uri::Authority;
+use axum::http::{StatusCode, header};
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::get;
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use quorate::Node;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::time::{sleep, timeout};
+
+use super::{overview, probes};
+use crate::clients::bind;
+use crate::runtime::ChosenRuntime;
+use crate::scoped_task::ScopedTask;
+
+const PROBES_PORT: u16 = 8080;
+const PAGE_PORT: u16 = 8081;
+
+/// A port ends a connection when this many newer ones have arrived, so idle ones block nothing.
+const MAX_CONNECTIONS: usize = 64;
+
+/// A connection carries one request, and ends after this time.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The limit of the head of a request.
+const MAX_BUFFER_BYTES: usize = 32 << 10;
+
+/// The pause after a failure to accept, such as a lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Serves the probes on port 8080 of all addresses, and the page on `127.0.0.1:8081`.
+///
+/// # Errors
+///
+/// The errors of [`serve_on`].
+pub fn serve(node: &Node) -> io::Result<HttpListener> {
+    // On most systems, the first address also covers IPv4.
+    let all = [Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::UNSPECIFIED.into()];
+    let all = all.map(|address: IpAddr| SocketAddr::new(address, PROBES_PORT));
+    serve_on(node, &all[..], (Ipv4Addr::LOCALHOST, PAGE_PORT))
+}
+
+/// Serves the probes on one address, and the page on another, on threads of this crate.
+///
+/// On a loopback address, the page answers only requests for `localhost` or an IP address.
+/// Otherwise a foreign web site could read it through the browser of the operator.
+///
+/// ```no_run
+/// # fn example(node: quorate::Node) -> std::io::Result<()> {
+/// let _http = quorate_tcp::http::serve_on(&node, "0.0.0.0:9000", "127.0.0.1:9001")?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// Fails if an address cannot be bound, or the threads cannot start.
+pub fn serve_on(
+    node: &Node,
+    probes_address: impl ToSocketAddrs,
+    page_address: impl ToSocketAddrs,
+) -> io::Result<HttpListener> {
+    let runtime = ChosenRuntime::new()?;
+    let handle = runtime.handle.clone();
+    let _context = handle.enter();
+    let explain = |what: &str, error: io::Error| {
+        io::Error::new(error.kind(), format!("cannot bind the address of the {what}: {error}"))
+    };
+    let public = bind(probes_address).map_err(|error| explain("probes", error))?;
+    let private = bind(page_address).map_err(|error| explain("page", error))?;
+    let (probes_address, page_address) = (public.local_addr()?, private.local_addr()?);
+    let mut page = overview(node).route("/", get(async || Redirect::temporary("overview")));
+    if page_address.ip().is_loopback() {
+        page = page.layer(from_fn(check_host));
+    }
+    let tasks = [(public, probes(node)), (private, page)]
+        .map(|(listener, routes)| ScopedTask::spawn(&handle, accept(listener, routes)));
+    Ok(HttpListener { probes_address, page_address, _tasks: tasks, _runtime: runtime })
+}
+
+/// The ports of [`serve`] or [`serve_on`]. Dropping this closes them.
+#[must_use = "if unused, the ports are closed immediately"]
+pub struct HttpListener {
+    probes_address: SocketAddr,
+    page_address: SocketAddr,
+    _tasks: [ScopedTask; 2],
+    _runtime: ChosenRuntime,
+}
+
+impl HttpListener {
+    /// Returns the address of `/live` and `/ready`.
+    pub fn probes_addr(&self) -> SocketAddr {
+        self.probes_address
+    }
+
+    /// Returns the address of the page and of its JSON.
+    pub fn page_addr(&self) -> SocketAddr {
+        self.page_address
+    }
+}
+
+impl fmt::Debug for HttpListener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut out = f.debug_struct("HttpListener");
+        out.field("probes", &self.probes_address).field("page", &self.page_address);
+        out.finish_non_exhaustive()
+    }
+}
+
+async fn accept(listener: TcpListener, routes: Router) {
+    let mut connections = VecDeque::new();
+    loop {
+        let Ok((socket, _)) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let service = TowerToHyperService::new(routes.clone());
+        let mut builder = http1::Builder::new();
+        builder.keep_alive(false).max_buf_size(MAX_BUFFER_BYTES);
+        let connection = builder.serve_connection(TokioIo::new(socket), service);
+        if connections.len() == MAX_CONNECTIONS {
+            connections.pop_front();
+        }
+        let run = async { drop(timeout(CONNECTION_TIMEOUT, connection).await) };
+        connections.push_back(ScopedTask::spawn(&Handle::current(), run));
+    }
+}
+
+async fn check_host(request: Request, next: Next) -> Response {
+    let host = request.headers().get(header::HOST).map(|it| Authority::try_from(it.as_bytes()));
+    let is_local =
+        |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    if host.is_none_or(|host| host.is_ok_and(|it| is_local(it.host()))) {
+        return next.run(request).await;
+    }
+    (StatusCode::MISDIRECTED_REQUEST, "open this page as localhost\n").into_response()
+}

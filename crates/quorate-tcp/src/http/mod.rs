@@ -1,0 +1,134 @@
+//! HTTP routes with probes for a supervisor, and a page for an operator. Needs the feature `http`.
+//!
+//! | route | response |
+//! |---|---|
+//! | `/live` | 200 until the node halts, even without a quorum; then 503 |
+//! | `/ready` | 200 if the member [is ready](quorate::Node::wait_ready) within a second, or 503 |
+//! | `/overview` | a page that shows the overview, and refreshes itself |
+//! | `/overview.json` | the [`Overview`](quorate::admin::Overview), at most a second old |
+//!
+//! The routes only read, and have no login. The overview has no values and no error texts of jobs,
+//! but the names of members, clients, locks and queues.
+//!
+//! ```no_run
+//! # fn example(node: quorate::Node) -> std::io::Result<()> {
+//! // The probes are on port 8080 of all addresses, and the page is on http://localhost:8081/.
+//! let _http = quorate_tcp::http::serve(&node)?;
+//! # Ok(())
+//! # }
+//! ```
+
+mod listener;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use quorate::Node;
+use quorate::admin::Monitor;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+pub use self::listener::{HttpListener, serve, serve_on};
+
+const READY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// All requests within this time share one overview.
+const OVERVIEW_LIFETIME: Duration = Duration::from_secs(1);
+
+/// The page loads nothing from other hosts, and runs no script in its markup.
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+                              connect-src 'self'; frame-ancestors 'none'; base-uri 'none'";
+
+/// Returns the routes `/live` and `/ready`, for a server of your own.
+///
+/// ```no_run
+/// # fn example(node: quorate::Node, own: axum::Router) {
+/// let routes = own.merge(quorate_tcp::http::probes(&node));
+/// # }
+/// ```
+pub fn probes<S: Clone + Send + Sync + 'static>(node: &Node) -> Router<S> {
+    Router::new().route("/live", get(live)).route("/ready", get(ready)).with_state(node.monitor())
+}
+
+/// Returns the routes of the page and of its JSON, for a server of your own.
+///
+/// Put them behind your login, or serve them only on a loopback address.
+///
+/// ```no_run
+/// # fn example(node: quorate::Node, behind_login: axum::Router) {
+/// let routes = behind_login.nest("/store", quorate_tcp::http::overview(&node));
+/// # }
+/// ```
+pub fn overview<S: Clone + Send + Sync + 'static>(node: &Node) -> Router<S> {
+    let file = |kind, text: &'static str| get(async move || respond(kind, text.into()));
+    Router::new()
+        .route("/overview", file("text/html; charset=utf-8", include_str!("overview.html")))
+        .route("/overview.css", file("text/css", include_str!("overview.css")))
+        .route("/overview.js", file("text/javascript", include_str!("overview.js")))
+        .route("/overview.json", get(overview_json))
+        .with_state(OverviewCache { monitor: node.monitor(), last: Arc::default() })
+}
+
+async fn live(State(monitor): State<Monitor>) -> (StatusCode, &'static str) {
+    match monitor.status().halted {
+        None => (StatusCode::OK, "live\n"),
+        Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "halted: see the log\n"),
+    }
+}
+
+async fn ready(State(monitor): State<Monitor>) -> (StatusCode, &'static str) {
+    match monitor.wait_ready(READY_TIMEOUT).await {
+        Ok(()) => (StatusCode::OK, "ready\n"),
+        // The reason names other members, and anyone can reach a probe.
+        Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "not ready: see `quorate status`\n"),
+    }
+}
+
+/// The JSON of an overview, or why there is none.
+type OverviewJson = Result<Bytes, String>;
+
+#[derive(Clone)]
+struct OverviewCache {
+    monitor: Monitor,
+    last: Arc<Mutex<Option<(Instant, OverviewJson)>>>,
+}
+
+async fn overview_json(State(OverviewCache { monitor, last }): State<OverviewCache>) -> Response {
+    let mut last = last.lock_owned().await;
+    // The task keeps the lock if the request is dropped, so only one overview runs at a time.
+    let refresh = tokio::spawn(async move {
+        if let Some((_, json)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
+            return json.clone();
+        }
+        let json = monitor.overview().await.map_err(|error| error.to_string()).and_then(|it| {
+            serde_json::to_vec(&it).map(Bytes::from).map_err(|error| error.to_string())
+        });
+        last.insert((Instant::now() + OVERVIEW_LIFETIME, json)).1.clone()
+    });
+    match refresh.await.unwrap_or_else(|error| Err(error.to_string())) {
+        Ok(json) => respond("application/json", json),
+        Err(reason) => {
+            let text = respond("text/plain; charset=utf-8", reason.into());
+            (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
+        }
+    }
+}
+
+fn respond(content_type: &'static str, body: Bytes) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, content_type),
+        (header::CACHE_CONTROL, "no-store"),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
+    (headers, body).into_response()
+}
+
+#[cfg(test)]
+mod tests;

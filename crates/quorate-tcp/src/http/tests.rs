@@ -1,0 +1,63 @@
+//! Requests to the routes of a real node.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use quorate::{Config, LocalNetwork};
+
+use super::*;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn fetch_as(address: SocketAddr, host: &str, path: &str) -> String {
+    let (mut socket, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+    socket.write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()).unwrap();
+    socket.read_to_string(&mut response).unwrap();
+    response
+}
+
+#[track_caller]
+fn check(address: SocketAddr, path: &str, code: u16) -> String {
+    let response = fetch_as(address, "localhost:8081", path);
+    assert!(response.starts_with(&format!("HTTP/1.1 {code} ")), "{path}: {response}");
+    response
+}
+
+fn open() -> (tempfile::TempDir, Node, HttpListener) {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(Config::new("a", dir.path()), LocalNetwork::new().endpoint());
+    let node = node.wait().unwrap();
+    let http = serve_on(&node, "127.0.0.1:0", "127.0.0.1:0").unwrap();
+    (dir, node, http)
+}
+
+#[test]
+fn a_node_is_live_and_has_a_page_before_it_is_ready() {
+    let (_dir, node, http) = open();
+    check(http.probes_addr(), "/live", 200);
+    check(http.probes_addr(), "/ready", 503);
+    let json = check(http.page_addr(), "/overview.json", 200);
+    assert!(json.contains(r#""state":"searching""#) && json.contains("is not ready"), "{json}");
+    node.found().wait().unwrap();
+    node.wait_ready(TIMEOUT).wait().unwrap();
+    // Connections that send nothing do not block a probe.
+    let _idle = Vec::from_iter((0..100).map(|_| TcpStream::connect(http.probes_addr()).unwrap()));
+    check(http.probes_addr(), "/ready", 200);
+}
+
+#[test]
+fn the_overview_has_no_values_and_only_its_own_port_serves_it() {
+    let (_dir, node, http) = open();
+    node.found().wait().unwrap();
+    let (store, jobs) = (node.store(), node.store().queue("mail"));
+    let session = store.session(TIMEOUT).wait().unwrap();
+    let _leader = store.election("cron").campaign(&session, "SECRET").wait().unwrap();
+    jobs.enqueue("SECRET").wait().unwrap();
+    jobs.claim(&session).wait().unwrap().fail("SECRET").wait().unwrap();
+    let json = check(http.page_addr(), "/overview.json", 200);
+    assert!(json.contains("cron") && json.contains("mail") && !json.contains("SECRET"), "{json}");
+    assert!(check(http.page_addr(), "/overview", 200).contains("default-src 'none'"));
+    check(http.page_addr(), "/", 307);
+    check(http.probes_addr(), "/overview.json", 404);
+    assert!(fetch_as(http.page_addr(), "example.com", "/overview.json").contains(" 421 "));
+}

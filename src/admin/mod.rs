@@ -1,0 +1,110 @@
+//! Shows and steers a running cluster, from its own process or over the port of its clients.
+//!
+//! A [`Monitor`] describes a node of this process. An [`Admin`] sends requests to one node of
+//! another process. Neither needs a quorum to read. The program `quorate` and the web page of
+//! `quorate-tcp` are built on them: see the [guide](crate::guides::administration).
+//!
+//! ```no_run
+//! # async fn example(node: quorate::Node) -> quorate::Result<()> {
+//! for alarm in node.monitor().overview().await?.node.alarms {
+//!     println!("{}: {}", alarm.problem, alarm.remedy);
+//! }
+//! # Ok(())
+//! # }
+//! ```
+
+mod client;
+mod frame;
+mod overview;
+mod pipe;
+mod server;
+mod summary;
+
+use std::fmt;
+use std::time::Duration;
+
+pub use self::client::Admin;
+pub use self::overview::{ContenderSummary, LockSummary, Overview, QueueSummary, ShardsSummary};
+use self::overview::{ScanLimits, scan};
+use self::server::AdminServer;
+pub use self::summary::{Alarm, MemberSummary, NodeSummary};
+use crate::api::{Call, wait_ready};
+pub use crate::coordination::ScheduleSummary;
+use crate::error::Result;
+use crate::ids::LeaseId;
+use crate::inspect::StateView;
+use crate::node::{BlockingCall, Node, NodeRef, Status};
+use crate::remote::ClientServer;
+
+/// Describes a node of this process. Created by [`Node::monitor`].
+///
+/// It is cheap to clone, and can outlive the node.
+///
+/// ```no_run
+/// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+/// for queue in node.monitor().overview().await?.queues {
+///     println!("{} has {} dead jobs", queue.name, queue.dead);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Monitor {
+    node: NodeRef,
+}
+
+impl Monitor {
+    /// Returns what [`Node::status`] returns.
+    pub fn status(&self) -> Status {
+        self.node.status()
+    }
+
+    /// Does what [`Node::wait_ready`] does, and has its errors.
+    pub fn wait_ready(&self, timeout: Duration) -> Call<()> {
+        wait_ready(&self.node.store(), timeout)
+    }
+
+    /// Returns the members, locks, queues, schedules, shards and alarms, as this node knows them.
+    ///
+    /// The call waits up to half an election timeout for a quorum, and otherwise returns older
+    /// data. It examines at most 50,000 keys and copies about 1 MiB, and [`Overview::omitted`] says
+    /// what it has left out. Writes do not wait for it.
+    ///
+    /// # Errors
+    ///
+    /// [`is_closed`](crate::Error::is_closed) or [`is_halted`](crate::Error::is_halted) if the
+    /// node has ended, unless a disk failure is the cause.
+    pub fn overview(&self) -> BlockingCall<Overview> {
+        let monitor = self.clone();
+        BlockingCall::new(move || scan(&monitor, ScanLimits::BRIEF, &|_| true))
+    }
+
+    fn view(&self) -> Result<StateView> {
+        self.node.with_state(|core| StateView::new(core.machine()))?
+    }
+
+    fn client_of(&self, lease: LeaseId) -> Option<String> {
+        self.node.with_state(|core| core.machine().leases().client_of(lease)).ok()?
+    }
+}
+
+impl fmt::Debug for Monitor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Monitor").field(&self.node.store()).finish()
+    }
+}
+
+impl Node {
+    /// Returns a handle that describes this node and its cluster to an operator.
+    pub fn monitor(&self) -> Monitor {
+        Monitor { node: NodeRef::new(self) }
+    }
+
+    /// Returns a server for [clients](crate::client) and for each [`Admin`].
+    ///
+    /// Create one server for a node, and clone it: its limits apply to all its clients together.
+    pub fn client_server(&self) -> ClientServer {
+        let admin = AdminServer::new(self.monitor());
+        ClientServer::new(NodeRef::new(self).backend(), Some(Box::new(admin)))
+    }
+}

@@ -1,0 +1,58 @@
+//! Finds the slow requests among the responses of a node, and says what they have waited for.
+
+use std::time::Duration;
+
+use super::mailbox::PendingRequest;
+use crate::agent::{SlowCallLog, StageClock, StageTimes};
+use crate::application_code::log_event;
+use crate::backend::{Request, Response};
+use crate::lifecycle::NodeCore;
+use crate::time::Instant;
+
+pub(super) struct SlowRequests {
+    pub(super) clock: StageClock,
+    threshold: Duration,
+    log: SlowCallLog,
+    /// When the last slow request has ended, and its times.
+    pub(super) last: Option<(Instant, StageTimes)>,
+}
+
+impl SlowRequests {
+    pub(super) fn new(threshold: Duration) -> Self {
+        let (clock, log, last) = Default::default();
+        Self { clock, threshold, log, last }
+    }
+
+    /// Logs the slow responses of an iteration, and adds the longest stage to the timeouts of
+    /// writes. The timeout of a read has its stage already.
+    pub(super) fn end_iteration(
+        &mut self,
+        now: Instant,
+        core: &NodeCore,
+        responses: &mut [(PendingRequest, Response)],
+    ) {
+        self.clock.stage = core.wait_stage();
+        for (pending, response) in responses {
+            let (start, received_at) = (pending.admitted, pending.received_at);
+            let times = || self.clock.times(received_at, start.unwrap_or(self.clock.mark()));
+            if let Response::Failed(error) = response
+                && error.is_timeout()
+                && start.is_some()
+                && matches!(
+                    pending.request,
+                    Request::Write(_) | Request::OpenLease(_) | Request::KeepAlive(_)
+                )
+            {
+                error.append(format_args!("; it has mostly waited for {}", times().longest().0));
+            }
+            if SlowCallLog::is_slow(now, self.threshold, &pending.response) {
+                let times = times();
+                self.last = Some((now, times));
+                if let Some(call) = self.log.record(now, &mut pending.response) {
+                    let (cluster, member) = (core.address().cluster, core.name().to_owned());
+                    log_event(move || call.log(cluster, Some((member, times))));
+                }
+            }
+        }
+    }
+}

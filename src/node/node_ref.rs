@@ -1,0 +1,138 @@
+//! What the module `admin` needs of a node, without owning it.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::backup::Backup;
+use super::handle::Node;
+use super::shared::NodeShared;
+use super::snapshot_pace::SnapshotPace;
+use super::status::Status;
+use crate::api::Store;
+use crate::backend::Backend;
+use crate::error::{Error, ErrorKind, Result};
+use crate::lifecycle::NodeCore;
+use crate::storage::UPLOAD_FILE;
+use crate::sync::MutexGuard;
+use crate::sync::atomic::Ordering;
+use crate::vfs::{OpenMode, Vfs, VfsFile};
+
+/// An upload needs this many times its size: for itself, and for the files of the new member.
+const UPLOAD_SPACE_FACTOR: u64 = 3;
+
+/// A reference to a node. Dropping it does not close the node.
+#[derive(Clone)]
+pub(crate) struct NodeRef(Arc<NodeShared>);
+
+impl NodeRef {
+    pub(crate) fn new(node: &Node) -> Self {
+        Self(Arc::clone(&node.shared))
+    }
+
+    pub(crate) fn backend(&self) -> Arc<dyn Backend> {
+        Arc::clone(&self.0) as Arc<dyn Backend>
+    }
+
+    pub(crate) fn store(&self) -> Store {
+        Store::new(self.backend())
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        Status::new(&self.0)
+    }
+
+    /// Calls `read` under the driver lock, unless the state may be inconsistent after a panic.
+    pub(crate) fn with_state<T>(&self, read: impl FnOnce(&NodeCore) -> T) -> Result<T> {
+        self.0.with_core(|core| {
+            if !self.0.halted.get().is_some_and(|cause| cause.is_io()) {
+                self.0.check_open()?;
+            }
+            Ok(read(core))
+        })
+    }
+
+    /// Returns the time of the lease clock in milliseconds, as this node estimates it.
+    pub(crate) fn lease_clock(&self) -> Result<u64> {
+        self.with_state(NodeCore::estimate_clock)
+    }
+
+    /// Returns for how long this node has had neither a leader nor the confirmation of a quorum.
+    pub(crate) fn unconfirmed_for(&self) -> Duration {
+        let confirmed_at =
+            crate::time::Instant::from_nanos(self.0.current_as_of.load(Ordering::Acquire));
+        let outage = self.0.with_core(NodeCore::outage).map(|(since, _)| since);
+        self.0.clock.now().since(confirmed_at.max(outage.unwrap_or_default()))
+    }
+
+    /// Returns the age of the last slow call, and what it has waited for.
+    pub(crate) fn last_slow_call(&self) -> Option<(Duration, crate::agent::StageTimes)> {
+        let (at, stages) = self.0.driver.lock().last_slow_call()?;
+        Some((self.0.clock.now().since(at), stages))
+    }
+
+    pub(crate) fn backup_to(&self, writer: impl Write) -> Result<Backup> {
+        let (snapshot, pace) = (self.0.intact_snapshot()?, SnapshotPace::for_backup(&self.0));
+        Backup::stream(writer, &snapshot, || pace.pause())
+    }
+
+    /// Creates the file for a backup of `bytes` bytes that an administrator uploads.
+    pub(crate) fn start_upload(&self, bytes: u64) -> Result<BackupUpload<'_>> {
+        self.0.check_open()?;
+        let Some(lock) = self.0.backup_lock.try_lock() else {
+            let text = "another call uploads or writes a backup on this node: retry";
+            return Err(Error::new(ErrorKind::Overloaded, text));
+        };
+        let (vfs, dir) = (self.0.snapshots.vfs(), &self.0.data_dir);
+        let needed = bytes.saturating_mul(UPLOAD_SPACE_FACTOR);
+        if let Some(free) = vfs.free_bytes(dir).ok().flatten().filter(|free| *free < needed) {
+            let text = format!("the backup needs {needed} bytes on this node, but {free} are free");
+            return Err(Error::new(ErrorKind::NoSpace, text));
+        }
+        let path = dir.join(UPLOAD_FILE);
+        let file = vfs.open(&path, OpenMode::Create).map_err(|error| failed(&path, error))?;
+        Ok(BackupUpload { vfs, path, file, written: 0, bytes, _lock: lock })
+    }
+}
+
+/// The file of an upload. Dropping it removes the file.
+pub(crate) struct BackupUpload<'a> {
+    vfs: &'a dyn Vfs,
+    path: PathBuf,
+    file: Box<dyn VfsFile>,
+    written: u64,
+    bytes: u64,
+    _lock: MutexGuard<'a, ()>,
+}
+
+impl BackupUpload<'_> {
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.written == self.bytes
+    }
+
+    pub(crate) fn append(&mut self, data: &[u8]) -> Result<()> {
+        if data.is_empty() || data.len() as u64 > self.bytes - self.written {
+            let text = format!("the upload does not have the announced {} bytes", self.bytes);
+            return Err(Error::invalid(text));
+        }
+        self.file.write_at(self.written, data).map_err(|error| failed(&self.path, error))?;
+        self.written += data.len() as u64;
+        Ok(())
+    }
+}
+
+impl Drop for BackupUpload<'_> {
+    fn drop(&mut self) {
+        // The next open removes a file that remains.
+        drop(self.vfs.remove(&self.path));
+    }
+}
+
+fn failed(path: &Path, error: std::io::Error) -> Error {
+    Error::io(format!("cannot write the upload to {}", path.display()), error)
+}

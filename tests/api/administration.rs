@@ -1,0 +1,212 @@
+//! The overview, and the requests of administrators.
+
+use std::io::{self, Read};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use quorate::admin::Admin;
+use quorate::client::{LocalConnector, connect};
+use quorate::inspect::{StateQuery, StateRow};
+use quorate::members::MemberState;
+use quorate::schedule::Schedule;
+use quorate::{Access, Config, KeyRange, LocalNetwork, Node, Op, Result};
+
+use super::cluster::TIMEOUT;
+
+fn empty_node() -> (tempfile::TempDir, Node) {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config::new("a", dir.path()).voters(1);
+    (dir, Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap())
+}
+
+fn founded_node() -> (tempfile::TempDir, Node) {
+    let (dir, node) = empty_node();
+    node.found().wait().unwrap();
+    node.wait_ready(TIMEOUT).wait().unwrap();
+    (dir, node)
+}
+
+fn connector(node: &Node, name: &'static str, access: Access) -> LocalConnector {
+    let server = node.client_server();
+    LocalConnector::new(move || server.accept(name, access.clone()))
+}
+
+fn admin(node: &Node, access: Access) -> Admin {
+    Admin::new(connector(node, "operator", access)).timeout(TIMEOUT)
+}
+
+fn rows(admin: &Admin, query: &StateQuery) -> Result<Vec<StateRow>> {
+    let mut rows = Vec::new();
+    admin.query(query, |row| {
+        rows.push(row);
+        ControlFlow::Continue(())
+    })?;
+    Ok(rows)
+}
+
+/// An upload that must not be read.
+struct UnreadBackup;
+
+impl Read for UnreadBackup {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        panic!("the node has asked for the upload")
+    }
+}
+
+/// `Admin` checks nothing itself, so these are the frames that any client could make.
+#[test]
+fn each_administrative_request_needs_the_right() {
+    for (_dir, node) in [empty_node(), founded_node()] {
+        let (admin, mut backup) = (admin(&node, Access::all()), Vec::new());
+        let before = admin.summary().unwrap();
+        let results = [
+            admin.backup(&mut backup),
+            admin.found(),
+            admin.found_from(UnreadBackup, 9),
+            admin.remove_member(node.id()),
+            admin.set_voters(3),
+            admin.transfer_leader(node.id()),
+        ];
+        for error in results.map(Result::unwrap_err) {
+            assert!(error.is_permission_denied() && !error.is_unknown(), "{error}");
+        }
+        let after = admin.summary().unwrap();
+        assert!(backup.is_empty());
+        assert_eq!((after.state, after.target_voters), (before.state, before.target_voters));
+    }
+}
+
+#[test]
+fn only_an_administrator_revokes_the_sessions_of_others() -> Result<()> {
+    let (_dir, node) = founded_node();
+    let client = |name, access| connect(connector(&node, name, access)).wait();
+    let (worker, other) = (client("worker", Access::all())?, client("other", Access::all())?);
+    let operator = client("operator", Access::all().administration())?;
+    for owner in [&worker, &node.store()] {
+        let lease = owner.grant(TIMEOUT * 9).wait()?.id;
+        let error = other.revoke(lease).wait().unwrap_err();
+        assert!(error.is_permission_denied() && !error.is_unknown(), "{error}");
+        operator.revoke(lease).wait()?;
+        assert!(other.revoke(lease).wait().unwrap_err().is_lease_not_found());
+    }
+    worker.revoke(worker.grant(TIMEOUT * 9).wait()?.id).wait().map(drop)
+}
+
+#[test]
+fn a_broken_upload_changes_nothing_and_an_intact_one_founds_a_cluster() -> Result<()> {
+    let ((_old_dir, old), (dir, new)) = (founded_node(), empty_node());
+    (0..4)
+        .try_for_each(|key| old.store().put([key].to_vec(), vec![key; 900_000]).wait().map(drop))?;
+    let [old_admin, new_admin] = [&old, &new].map(|it| admin(it, Access::none().administration()));
+    let mut backup = Vec::new();
+    old_admin.backup(&mut backup)?;
+    let (bytes, mut damaged) = (backup.len() as u64, backup.clone());
+    damaged[2_000_000] ^= 1;
+    assert!(old_admin.found_from(UnreadBackup, bytes).unwrap_err().is_cluster_exists());
+    assert!(new_admin.found_from(UnreadBackup, u64::MAX).unwrap_err().is_no_space());
+    assert!(new_admin.found_from(&damaged[..], bytes).unwrap_err().is_corrupt());
+    assert!(new_admin.found_from(&backup[..100_000], bytes).unwrap_err().is_io());
+    assert_eq!(new_admin.summary()?.state, MemberState::Searching);
+    // The node notices the end of the last link a moment later.
+    let attempt = || new_admin.found_from(&backup[..], bytes);
+    std::iter::repeat_with(attempt)
+        .find(|it| !it.as_ref().is_err_and(quorate::Error::is_overloaded))
+        .unwrap()?;
+    assert_eq!(new.store().get([3].to_vec()).wait()?.kv.unwrap().value(), vec![3; 900_000]);
+    assert!(!dir.path().join("upload").exists());
+    Ok(())
+}
+
+#[test]
+fn a_client_sees_only_the_keys_that_it_may_read() -> Result<()> {
+    let (_dir, node) = founded_node();
+    let (store, session) = (node.store(), node.store().session(TIMEOUT * 9).wait()?);
+    let mut guards = Vec::new();
+    for scope in ["own/", "other/"].map(|prefix| store.scoped(prefix)) {
+        scope.put("key", "value").wait()?;
+        scope.queue("jobs").enqueue("job").wait()?;
+        guards.push(scope.lock("lock").acquire(&session).wait()?);
+    }
+    let admin = admin(&node, Access::none().read(KeyRange::prefix("own/")));
+    let overview = admin.overview()?;
+    assert_eq!((overview.locks.len(), overview.queues.len()), (1, 1));
+    assert!(!format!("{overview:?}{:?}", rows(&admin, &StateQuery::Locks)?).contains("other/"));
+    assert_eq!(rows(&admin, &StateQuery::History("own/key".into()))?.len(), 1);
+    for query in [
+        StateQuery::Keys(KeyRange::all(), None),
+        StateQuery::Get("other/key".into(), None),
+        StateQuery::History("other/key".into()),
+        StateQuery::Usage(KeyRange::all(), 1),
+    ] {
+        assert!(rows(&admin, &query).unwrap_err().is_permission_denied(), "{query:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_overview_and_the_lists_name_members_and_clients() -> Result<()> {
+    let (_dir, node) = founded_node();
+    let (store, client) =
+        (node.store(), connect(connector(&node, "worker", Access::all())).wait()?);
+    let sessions = [client.session(TIMEOUT * 9).wait()?, store.session(TIMEOUT * 9).wait()?];
+    let _guard = client.lock("report").acquire(&sessions[0]).wait()?;
+    let _leader = store.scoped("eu/").election("cron").campaign(&sessions[1], "value").wait()?;
+    let jobs = client.queue("mail");
+    ["1", "2", "3"].into_iter().try_for_each(|id| jobs.enqueue("").id(id).wait().map(drop))?;
+    jobs.claim(&sessions[0]).wait()?.reject("failed").wait()?;
+    let _claimed = jobs.claim(&sessions[0]).wait()?;
+    store
+        .schedules()
+        .declare(Schedule::every(
+            "daily",
+            Duration::from_secs(86_400),
+            store.queue("mail").enqueue(""),
+        ))
+        .wait()?;
+    for handle in [&store, &client] {
+        let holder = handle.lock("report").contenders().wait()?.holders.remove(0);
+        assert!(holder.to_string().starts_with("client \"worker\""), "{holder}");
+        let job = handle.queue("mail").info("2").wait()?.unwrap();
+        assert_eq!((job.client.as_deref(), job.lease), (Some("worker"), Some(holder.lease)));
+    }
+
+    let overview = node.monitor().overview().wait()?;
+    let [election, lock] = &overview.locks[..] else { panic!("{overview:?}") };
+    assert_eq!((&*election.name, election.holders[0].member.as_deref()), ("eu/cron", Some("a")));
+    assert_eq!((&*lock.kind, lock.holders[0].client.as_deref()), ("lock", Some("worker")));
+    let queue = &overview.queues[0];
+    assert_eq!((queue.ready, queue.claimed, queue.dead), (1, 1, 1));
+    assert_eq!(queue.oldest.as_ref().unwrap().0, "3");
+    assert_eq!((&*overview.schedules[0].name, &*overview.schedules[0].queue), ("daily", "mail"));
+    assert!(overview.node.alarms.iter().any(|it| it.problem.contains("dead jobs")));
+    assert!(overview.omitted.is_empty() && overview.node.data_age.is_none());
+    Ok(())
+}
+
+#[test]
+fn the_overview_of_many_keys_skips_most_and_says_so() -> Result<()> {
+    let (_dir, node) = founded_node();
+    let store = node.store();
+    let fill = |prefix: &str| {
+        let puts = |first| (first..first + 100).map(|key| Op::put(format!("{prefix}{key:06}"), ""));
+        (0..600)
+            .try_for_each(|at| store.txn().then(Vec::from_iter(puts(at * 100))).wait().map(drop))
+    };
+    fill("data/")?;
+    for scope in ["", "data/", "data/9/", "later/", "z/"] {
+        store.scoped(scope).queue("jobs").enqueue("").wait()?;
+    }
+    let scopes = |it: quorate::admin::Overview| {
+        (Vec::from_iter(it.queues.into_iter().map(|queue| queue.scope)).join(","), it.omitted)
+    };
+    let (found, omitted) = scopes(node.monitor().overview().wait()?);
+    assert_eq!(found, ",data/,later/,z/");
+    assert!(omitted[0].contains("the scopes in \"data/\""), "{omitted:?}");
+    fill("without a directory ")?;
+    let (found, omitted) = scopes(node.monitor().overview().wait()?);
+    assert_eq!(found, ",data/,later/");
+    assert!(omitted[1].contains("the keys after \"without"), "{omitted:?}");
+    let complete = scopes(admin(&node, Access::all()).overview()?);
+    assert_eq!(complete, (",data/9/,data/,later/,z/".to_owned(), Vec::new()));
+    Ok(())
+}

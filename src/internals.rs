@@ -6,7 +6,7 @@ pub use crate::backend::{
     Backend, BackendInfo, ChunkQuery, Freshness, Limits, LocalData, Lookup, Request, Response,
     Scheduler, Submission, SubmitMode,
 };
-pub use crate::codec::{ByteReader, byte_strings, checksum, put_bytes};
+pub use crate::codec::{ByteReader, Encode, byte_strings, checksum, put_bytes};
 pub use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, TICKS_PER_HEARTBEAT};
 pub use crate::entry::{
     ConfState, ConfStep, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,

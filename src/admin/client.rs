@@ -79,7 +79,7 @@ impl Admin {
     }
 
     /// Like [`Monitor::overview`](super::Monitor::overview), but examines all keys, and copies up
-    /// to 16 MiB.
+    /// to 32 MiB.
     ///
     /// # Errors
     ///
@@ -97,7 +97,8 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// The errors of [`Admin`] and of [`StoredState::query`](crate::inspect::StoredState::query).
+    /// The errors of [`Admin`] and of [`StoredState::query`](crate::inspect::StoredState::query),
+    /// and [`is_too_large`](Error::is_too_large) if the locks or the prefixes exceed 32 MiB.
     pub fn query(
         &self,
         query: &StateQuery,

@@ -28,13 +28,15 @@ pub use self::overview::{ContenderSummary, LockSummary, Overview, QueueSummary, 
 use self::overview::{ScanLimits, scan};
 use self::server::AdminServer;
 pub use self::summary::{Alarm, MemberSummary, NodeSummary};
-use crate::api::{Call, wait_ready};
+use crate::api::{Call, Store, wait_ready};
 pub use crate::coordination::ScheduleSummary;
 use crate::error::Result;
-use crate::ids::LeaseId;
 use crate::inspect::StateView;
 use crate::node::{BlockingCall, Node, NodeRef, Status};
 use crate::remote::ClientServer;
+
+/// The size of the results that a request of an [`Admin`] may hold in memory.
+const MAX_RESULT_BYTES: usize = 32 << 20;
 
 /// Describes a node of this process. Created by [`Node::monitor`].
 ///
@@ -67,8 +69,8 @@ impl Monitor {
     /// Returns the members, locks, queues, schedules, shards and alarms, as this node knows them.
     ///
     /// The call waits up to half an election timeout for a quorum, and otherwise returns older
-    /// data. It examines at most 50,000 keys and copies about 1 MiB, and [`Overview::omitted`] says
-    /// what it has left out. Writes do not wait for it.
+    /// data. It examines at most 50,000 keys and copies about 8 MiB, and [`Overview::omitted`] says
+    /// what it has left out. Writes continue meanwhile.
     ///
     /// # Errors
     ///
@@ -76,15 +78,14 @@ impl Monitor {
     /// node has ended, unless a disk failure is the cause.
     pub fn overview(&self) -> BlockingCall<Overview> {
         let monitor = self.clone();
-        BlockingCall::new(move || scan(&monitor, ScanLimits::BRIEF, &|_| true))
+        BlockingCall::new(move || scan(&monitor, ScanLimits::BRIEF, &monitor.node.store()))
     }
 
-    fn view(&self) -> Result<StateView> {
-        self.node.with_state(|core| StateView::new(core.machine()))?
-    }
-
-    fn client_of(&self, lease: LeaseId) -> Option<String> {
-        self.node.with_state(|core| core.machine().leases().client_of(lease)).ok()?
+    /// Pins the state for a caller with the access of `store`.
+    fn view(&self, store: &Store) -> Result<StateView> {
+        let mut view = self.node.with_state(|core| StateView::new(core.machine()))??;
+        (view.readable, view.max_bytes) = (store.scope().readable(), MAX_RESULT_BYTES);
+        Ok(view)
     }
 }
 

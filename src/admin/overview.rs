@@ -9,22 +9,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Monitor;
 use super::summary::{Alarm, NodeSummary};
+use super::{MAX_RESULT_BYTES, Monitor};
+use crate::api::Store;
 use crate::codec::impl_encode;
 use crate::coordination::ScheduleSummary;
 use crate::error::Result;
 use crate::ids::{LeaseId, Revision};
-use crate::inspect::{LockEntry, StateView, is_contender};
-use crate::mvcc::{KeyRange, KeyValue, RESERVED_MARKER};
+use crate::inspect::{LockEntry, ROW_BYTES, StateView, is_contender};
+use crate::mvcc::{KeyRange, KeyValue, RESERVED_MARKER, RangeSet};
 use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState};
 use crate::state_machine::reserved::{ReservedKey, ReservedKind};
 
 /// The number of keys that a scan takes from the index at a time.
 const CHUNK_KEYS: usize = 256;
 
-/// What each item counts in addition to its key and its value.
-const ITEM_BYTES: usize = 200;
+/// What a queue counts among the keys, however many jobs it has.
+const QUEUE_KEYS: usize = 25;
 
 /// What runs in a cluster: see [`Monitor::overview`].
 ///
@@ -37,7 +38,7 @@ pub struct Overview {
     pub node: NodeSummary,
     /// The locks, semaphores and elections that have a holder, by name.
     pub locks: Vec<LockSummary>,
-    /// The queues that have jobs.
+    /// The queues that have jobs, or remember the ids of finished ones.
     pub queues: Vec<QueueSummary>,
     /// The schedules.
     pub schedules: Vec<ScheduleSummary>,
@@ -128,32 +129,33 @@ pub(super) struct ScanLimits {
 }
 
 impl ScanLimits {
-    pub(super) const BRIEF: Self = Self { keys: 50_000, skips_below: 40_000, bytes: 1 << 20 };
-    pub(super) const COMPLETE: Self = Self { keys: usize::MAX, skips_below: 0, bytes: 16 << 20 };
+    pub(super) const BRIEF: Self = Self { keys: 50_000, skips_below: 40_000, bytes: 8 << 20 };
+    pub(super) const COMPLETE: Self =
+        Self { keys: usize::MAX, skips_below: 0, bytes: MAX_RESULT_BYTES };
 }
 
-/// Returns the overview of the keys that `may_read` accepts.
-pub(super) fn scan(
-    monitor: &Monitor,
-    limits: ScanLimits,
-    may_read: &dyn Fn(&[u8]) -> bool,
-) -> Result<Overview> {
+/// Returns the overview of the keys that `store` may read.
+pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Result<Overview> {
     let mut node = NodeSummary::new(monitor)?;
-    let (view, now) = (monitor.view()?, monitor.node.lease_clock()?);
+    let (view, now) = (monitor.view(store)?, monitor.node.lease_clock()?);
     let (items, queues, omitted) = Default::default();
-    let mut scan = KeyScan { view: &view, now, limits, may_read, items, queues, omitted };
+    let mut scan = KeyScan { view: &view, now, limits, items, queues, omitted };
     let unscoped = KeyRange::prefix(RESERVED_MARKER);
     let after = KeyRange::starting_at(unscoped.end().expect("the marker ends with a slash"));
-    for range in [unscoped, (..RESERVED_MARKER).into(), after] {
-        scan.read(&range)?;
+    for part in [unscoped, (..RESERVED_MARKER).into(), after] {
+        RangeSet::of(&part)
+            .intersection(&view.readable)
+            .ranges()
+            .try_for_each(|it| scan.read(&it))?;
     }
     let KeyScan { items, queues, mut omitted, .. } = scan;
-    let items = view.load_values(items).unwrap_or_else(|error| {
-        omitted.push(format!("all locks, schedules and shards: {error}"));
+    let (others, contenders) = items.into_iter().partition(is_listed);
+    let others = view.load_values(others).unwrap_or_else(|error| {
+        omitted.push(format!("all schedules and shards: {error}"));
         Vec::new()
     });
-    let (contenders, others): (Vec<_>, Vec<_>) = items.into_iter().partition(|kv| !is_listed(kv));
-    let locks = group_locks(&view.list_locks(contenders, &|lease| monitor.client_of(lease)));
+    let locks =
+        group_locks(&view.list_locks(contenders, &|leases| monitor.node.clients_of(leases)));
     let (schedules, shards) = schedules_and_shards(&others);
     node.alarms.extend(queues.iter().filter(|queue| queue.dead > 0).take(5).map(|queue| {
         let QueueSummary { scope, name, dead, .. } = queue;
@@ -168,7 +170,6 @@ struct KeyScan<'a> {
     /// The time of the lease clock.
     now: u64,
     limits: ScanLimits,
-    may_read: &'a dyn Fn(&[u8]) -> bool,
     /// The keys of contenders, schedules and shards.
     items: Vec<KeyValue>,
     queues: Vec<QueueSummary>,
@@ -182,12 +183,19 @@ impl KeyScan<'_> {
             let chunk = self.view.pin.chunk(range, after.as_deref(), CHUNK_KEYS)?;
             let Some(last) = self.read_chunk(&chunk)? else { break };
             if self.is_exhausted() {
-                let key = self.show(&last);
-                self.omitted.push(format!("the keys after {key}: use the program `quorate`"));
+                self.give_up_at(&last);
             }
             after = Some(last);
         }
         Ok(())
+    }
+
+    fn give_up_at(&mut self, last: &[u8]) {
+        // With a part of its keys, a lock could show a waiter as its holder.
+        let cut = directory_of(last);
+        self.items.retain(|kv| directory_of(kv.key()) != cut);
+        let scopes = if last.starts_with(RESERVED_MARKER) { ", and all scopes" } else { "" };
+        self.omitted.push(format!("the keys from about {} on{scopes}", show(last)));
     }
 
     fn is_exhausted(&self) -> bool {
@@ -196,25 +204,26 @@ impl KeyScan<'_> {
 
     /// Returns the key after which the scan continues, or `None` if the chunk is empty.
     fn read_chunk(&mut self, chunk: &[KeyValue]) -> Result<Option<Bytes>> {
-        self.limits.keys = self.limits.keys.saturating_sub(chunk.len());
         let found = self.items.len();
         for kv in chunk {
+            self.spend(1, 0);
             if let Some((directory, _)) = ReservedKind::Queue.split(kv.key()) {
-                if (self.may_read)(kv.key()) {
+                if self.view.readable.covers(&KeyRange::prefix(directory)) {
                     self.add_queue(directory)?;
                 }
                 return Ok(Some([directory, &[u8::MAX]].concat().max(kv.key().to_vec()).into()));
             }
-            if (is_listed(kv) || is_contender(kv)) && (self.may_read)(kv.key()) {
-                self.spend(kv.key().len() + kv.value_len());
-                self.items.push(kv.clone());
-                if self.limits.bytes == 0 {
-                    return Ok(Some(Bytes::copy_from_slice(kv.key())));
-                }
+            if is_listed(kv) || is_contender(kv) {
+                let item = if is_listed(kv) { kv.clone() } else { kv.clone().without_value() };
+                self.spend(0, item.key().len() + item.value_len() + ROW_BYTES);
+                self.items.push(item);
+            }
+            if self.is_exhausted() {
+                return Ok(Some(Bytes::copy_from_slice(kv.key())));
             }
         }
         let Some(last) = chunk.last().map(KeyValue::key) else { return Ok(None) };
-        let directory = &last[..last.iter().rposition(|it| *it == b'/').map_or(0, |at| at + 1)];
+        let directory = parent(last);
         // The reserved keys of a scope follow all its text keys.
         let reserved = [directory, &[u8::MAX]].concat();
         let is_large = chunk.len() == CHUNK_KEYS
@@ -222,23 +231,16 @@ impl KeyScan<'_> {
             && chunk[0].key().starts_with(directory);
         let may_skip = self.limits.keys < self.limits.skips_below && !directory.is_empty();
         if is_large && may_skip && last < &reserved[..] {
-            let (key, directory) = (self.show(last), self.show(directory));
+            let (key, directory) = (show(last), show(directory));
             self.omitted.push(format!("the scopes in {directory} after {key}"));
             return Ok(Some(reserved.into()));
         }
         Ok(Some(Bytes::copy_from_slice(last)))
     }
 
-    fn spend(&mut self, bytes: usize) {
-        self.limits.bytes = self.limits.bytes.saturating_sub(bytes + ITEM_BYTES);
-    }
-
-    /// Returns the start of a key in quotation marks.
-    fn show(&self, key: &[u8]) -> String {
-        if !(self.may_read)(key) {
-            return "a key".to_owned();
-        }
-        format!("\"{}\"", key[..key.len().min(100)].escape_ascii())
+    fn spend(&mut self, keys: usize, bytes: usize) {
+        self.limits.keys = self.limits.keys.saturating_sub(keys);
+        self.limits.bytes = self.limits.bytes.saturating_sub(bytes);
     }
 
     fn add_queue(&mut self, directory: &[u8]) -> Result<()> {
@@ -248,8 +250,8 @@ impl KeyScan<'_> {
             let age = Duration::from_millis(self.now.saturating_sub(JobRecord::of(kv).since));
             Some((text(JobKey::parse(kv.key())?.0.id), age))
         });
-        self.limits.keys = self.limits.keys.saturating_sub(ready.len());
-        self.spend(directory.len() + oldest.as_ref().map_or(0, |(id, _)| id.len()));
+        let names = directory.len() + oldest.as_ref().map_or(0, |(id, _)| id.len());
+        self.spend(QUEUE_KEYS, names + ROW_BYTES);
         let key = ReservedKey::parse(directory).expect("it is the directory of a queue");
         let queue = QueueSummary {
             scope: text(key.scope),
@@ -263,6 +265,21 @@ impl KeyScan<'_> {
         self.queues.push(queue);
         Ok(())
     }
+}
+
+/// Returns a key up to its last slash.
+fn parent(key: &[u8]) -> &[u8] {
+    &key[..key.iter().rposition(|it| *it == b'/').map_or(0, |at| at + 1)]
+}
+
+/// Returns the prefix that a key shares with the other keys of its lock or its shards.
+fn directory_of(key: &[u8]) -> &[u8] {
+    ReservedKey::parse(key).map_or_else(|| parent(key), |it| &key[..key.len() - it.rest.len()])
+}
+
+/// Returns the start of a key in quotation marks.
+fn show(key: &[u8]) -> String {
+    format!("\"{}\"", key[..key.len().min(100)].escape_ascii())
 }
 
 /// Returns whether a key is a schedule, or the count or an owner of shards.

@@ -15,7 +15,7 @@ use super::summary::NodeSummary;
 use crate::api::{Members, Store, found, transfer_leader};
 use crate::backend::Response;
 use crate::error::{Error, ErrorKind, Result};
-use crate::inspect::{StateQuery, StateRow};
+use crate::inspect::StateQuery;
 use crate::membership::MemberState;
 use crate::mvcc::KeyRange;
 use crate::node::BlockingCall;
@@ -97,7 +97,7 @@ impl AdminCall {
                 return Ok(AdminReply::Summary(Box::new(NodeSummary::new(&self.monitor)?)));
             }
             AdminRequest::Overview => {
-                let overview = scan(&self.monitor, ScanLimits::COMPLETE, &|key| self.may_read(key));
+                let overview = scan(&self.monitor, ScanLimits::COMPLETE, &self.restricted);
                 return Ok(AdminReply::Overview(Box::new(overview?)));
             }
             AdminRequest::Query(query) => self.query(&query),
@@ -111,10 +111,6 @@ impl AdminCall {
         .map(|()| AdminReply::Done)
     }
 
-    fn may_read(&self, key: &[u8]) -> bool {
-        self.restricted.scope().check_read(&KeyRange::key(key)).is_ok()
-    }
-
     fn query(&self, query: &StateQuery) -> Result<()> {
         let scope = self.restricted.scope();
         match query {
@@ -126,10 +122,9 @@ impl AdminCall {
         }
         self.monitor.node.backend().check_readable()?;
         let mut sent = Ok(());
-        self.monitor.view()?.query(query, &|lease| self.monitor.client_of(lease), &mut |row| {
-            if !matches!(&row, StateRow::Lock(entry) if !self.may_read(&entry.contender.key)) {
-                sent = self.pipe.send(&AdminReply::Row(row));
-            }
+        let view = self.monitor.view(&self.restricted)?;
+        view.query(query, &|leases| self.monitor.node.clients_of(leases), &mut |row| {
+            sent = self.pipe.send(&AdminReply::Row(row));
             if sent.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         sent

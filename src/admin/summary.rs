@@ -12,7 +12,7 @@ use crate::inspect::StateStatus;
 use crate::membership::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
 use crate::node::Status;
 
-/// For this long, a slow call is an alarm.
+/// How long a slow call remains an alarm.
 const SLOW_CALL_AGE: Duration = Duration::from_secs(60);
 
 /// A node and its cluster, as the node knows them: see [`Admin::summary`](super::Admin::summary).
@@ -98,7 +98,7 @@ impl NodeSummary {
     pub(super) fn new(monitor: &Monitor) -> Result<Self> {
         let (node, handle) = (&monitor.node, monitor.node.store());
         let timeout = handle.limits().election_timeout;
-        let read = crate::api::Call::new(&handle, async |it| it.submit::<()>(Request::Read).await);
+        let read = crate::api::Call::new(&handle, async |it| it.submit::<()>(Request::Probe).await);
         let data_age = read.timeout(timeout / 2).wait().is_err().then(|| node.unconfirmed_for());
         let (store, list) =
             node.with_state(|core| (StateStatus::new(core.machine()), core.member_list()))?;
@@ -150,7 +150,9 @@ fn obstacle_of(
     let is_heard = member.last_heard.is_some_and(|age| age < election_timeout);
     let delay = match member.promotion_delay {
         _ if member.id == own.id && !own.is_ready => return Some("is not ready".to_owned()),
-        _ if list.leader.is_none() => return Some("is unknown without a leader".to_owned()),
+        _ if list.leader.is_none() => {
+            return Some("unknown, because there is no leader".to_owned());
+        }
         _ if member.is_disk_full => PromotionDelay::DiskFull,
         Some(delay) if !member.has_final_role => delay,
         _ if is_heard || [list.leader, Some(own.id)].contains(&Some(member.id)) => return None,
@@ -193,7 +195,7 @@ fn own_alarms(status: &Status, is_confirmed: bool) -> Vec<Alarm> {
     add(
         disk.damages > 0,
         &format!("this member has found damage in its files {} times", disk.damages),
-        "it repairs what it can: replace the disk",
+        "the member repairs what it can: replace the disk",
     );
     add(
         status.healings > 0,

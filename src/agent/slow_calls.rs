@@ -42,6 +42,13 @@ impl fmt::Display for WaitStage {
 pub struct StageTimes([Duration; 4]);
 
 impl StageTimes {
+    /// Counts all time after the queue for `stage`, for a call that does not wait for the log.
+    pub fn outside_the_log(mut self, stage: WaitStage) -> Self {
+        let admitted: Duration = self.0[..3].iter_mut().map(std::mem::take).sum();
+        self.0[stage as usize] += admitted;
+        self
+    }
+
     pub fn longest(&self) -> (WaitStage, Duration) {
         let stages = [WaitStage::Disk, WaitStage::Quorum, WaitStage::Apply, WaitStage::Queue];
         stages.into_iter().zip(self.0).max_by_key(|(_, time)| *time).expect("there are stages")
@@ -161,6 +168,8 @@ mod tests {
             let times = clock.times(at(start - 5), mark);
             assert_eq!(times, StageTimes([800, 30, 0, 5].map(Duration::from_millis)));
             assert_eq!(times.longest().0, WaitStage::Disk);
+            let lookup = times.outside_the_log(WaitStage::Queue);
+            assert_eq!(lookup, StageTimes([0, 0, 0, 835].map(Duration::from_millis)));
         }
     }
 

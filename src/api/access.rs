@@ -62,7 +62,7 @@ use crate::state_machine::{Command, Restriction};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Access {
-    readable: RangeSet,
+    pub(super) readable: RangeSet,
     writable: RangeSet,
     has_maintenance: bool,
     has_administration: bool,

@@ -27,7 +27,7 @@ pub(crate) fn found(store: &Store, backup: Result<Option<PathBuf>>) -> Call<()> 
 pub(crate) fn wait_ready(store: &Store, timeout: Duration) -> Call<()> {
     let wait = Call::new(store, async move |context| {
         let deadline = context.store.now().after(timeout);
-        context.submit::<()>(Request::Read).await?;
+        context.submit::<()>(Request::Probe).await?;
         wait_for_final_role(&context.store, deadline).await
     });
     wait.timeout(timeout)

@@ -3,10 +3,13 @@
 //! On a node, the caller's task reads the published state, so the event loop has no work that grows
 //! with the data. A client sends a [`Lookup`], which its member runs with [`Store::look_up`].
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use super::call::{Call, CallContext, Method, PendingResponse, Steps, SubmitContext, Submitted};
 use super::chunks::read_chunk;
@@ -15,7 +18,7 @@ use super::{Scope, Store, Watch, Watcher};
 use crate::backend::{Freshness, LocalData, Lookup, MAX_NAMED_LEASES, Request, Response};
 use crate::error::{Error, Result};
 use crate::ids::{LeaseId, NodeId, Revision};
-use crate::mvcc::{KeyRange, MvccReader, RangePage};
+use crate::mvcc::{KeyRange, KeyValue, MvccReader, RangePage};
 use crate::state_machine::KeyIdentity;
 use crate::vec_map::{VecMap, VecSet};
 
@@ -197,18 +200,22 @@ pub(crate) async fn member_names(
     context.submit(Request::lookup(Lookup::MemberNames)).await
 }
 
-/// Returns the names of the clients that have granted these leases.
+/// Returns the names of the clients that have granted the leases of these keys.
 pub(crate) async fn client_names(
     context: &CallContext,
-    leases: Vec<LeaseId>,
-) -> Result<VecMap<LeaseId, String>> {
+    kvs: &[KeyValue],
+) -> Result<BTreeMap<LeaseId, String>> {
+    let leased = Vec::from_iter(kvs.iter().filter(|kv| kv.lease().get() != 0));
     if let Some(local) = context.store.backend().local() {
-        return Ok(leases.into_iter().filter_map(|id| Some((id, local.client_of(id)?))).collect());
+        return Ok(local.clients_of(&Vec::from_iter(leased.iter().map(|kv| kv.lease()))));
     }
-    let mut names = Vec::new();
-    for leases in leases.chunks(MAX_NAMED_LEASES) {
-        let request = Request::lookup(Lookup::ClientNames(leases.to_vec()));
+    let keys = Vec::from_iter(leased.iter().map(|kv| Bytes::copy_from_slice(kv.record().key())));
+    let longest = keys.iter().map(Bytes::len).max().unwrap_or(0);
+    let fitting = context.store.limits().max_request_bytes / (longest + size_of::<u64>());
+    let mut names = BTreeMap::new();
+    for keys in keys.chunks(fitting.clamp(1, MAX_NAMED_LEASES)) {
+        let request = Request::lookup(Lookup::ClientNames(keys.to_vec()));
         names.extend(context.submit::<Vec<(LeaseId, String)>>(request).await?);
     }
-    Ok(names.into_iter().collect())
+    Ok(names)
 }

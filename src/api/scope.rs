@@ -15,7 +15,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::api::{Access, Fence};
 use crate::error::{Error, Result};
-use crate::mvcc::{Event, KeyRange, KeyValue};
+use crate::mvcc::{Event, KeyRange, KeyValue, RangeSet};
 use crate::state_machine::Command;
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::txn::TxnCommand;
@@ -127,6 +127,11 @@ impl Scope {
 
     pub(crate) fn check_administration(&self, action: &str) -> Result<()> {
         self.access().map_or(Ok(()), |access| access.check_administration(action))
+    }
+
+    /// Returns the full keys that the access of the handle may read.
+    pub(crate) fn readable(&self) -> RangeSet {
+        self.access().map_or_else(|| RangeSet::of(&KeyRange::all()), |it| it.readable.clone())
     }
 
     pub(crate) fn may_administer(&self) -> bool {

@@ -85,7 +85,8 @@ impl OpenSession {
     ///
     /// The lease keeps the TTL that it was granted with, and closing the session revokes it. If the
     /// TTL is below the minimum of sessions, the session may be lost when the cluster elects a new
-    /// leader.
+    /// leader. A client that adopts the lease of another name needs
+    /// [`administration`](crate::Access::administration) to close the session.
     ///
     /// Adopt a lease only if the process that used it before has certainly ended. If it is only
     /// paused, both processes hold the locks that were acquired with the lease, and the cluster

@@ -7,6 +7,7 @@
 pub mod quota;
 mod request;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -154,8 +155,8 @@ pub trait LocalData {
     /// Returns the name of a member, as far as this member knows.
     fn member_name(&self, member: NodeId) -> Option<String>;
 
-    /// Returns the name of the client that has granted a lease, unless a member has.
-    fn client_of(&self, lease: LeaseId) -> Option<String>;
+    /// Returns the name of the client for each of these leases that a client has granted.
+    fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String>;
 }
 
 /// The sender of a response. If it is dropped unused, the call fails with `is_closed`.

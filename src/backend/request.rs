@@ -38,6 +38,8 @@ pub enum Request {
     EndSessions,
 
     // Only a node accepts the following requests.
+    /// A `Read` with which the library checks for a quorum. It is never logged as slow.
+    Probe,
     /// Reads values from the disk. If `is_limited` is false, a full node accepts it too.
     Values {
         missing: MissingValues,
@@ -116,8 +118,9 @@ pub enum Lookup {
     MemberNames,
     /// Returns the time of the lease clock, as the member estimates it.
     Clock,
-    /// The names of the clients that have granted up to [`MAX_NAMED_LEASES`] leases.
-    ClientNames(Vec<LeaseId>),
+    /// Returns the clients that have granted the leases of up to [`MAX_NAMED_LEASES`] keys. A
+    /// client can guess leases, so it must name keys that it may read.
+    ClientNames(Vec<Bytes>),
 
     // On a node, the caller's task runs the following lookups: see `Store::look_up`.
     /// Runs a read-only transaction.
@@ -151,10 +154,10 @@ impl_encode!(enum Lookup {
     9: AwaitKeyGone(key),
     10: AwaitJob(queue),
     11: Clock,
-    12: ClientNames(leases),
+    12: ClientNames(keys),
 });
 
-/// A member ignores further leases in a [`Lookup::ClientNames`].
+/// The number of leases whose clients a member looks up in one step.
 pub const MAX_NAMED_LEASES: usize = 1_000;
 
 impl Lookup {

@@ -143,7 +143,7 @@ impl StoredState {
     ///
     /// [`is_corrupt`](crate::Error::is_corrupt) if the value of a candidate is lost.
     pub fn locks(&self) -> Result<Vec<LockEntry>> {
-        self.view.locks(&|lease| self.machine.leases().client_of(lease))
+        self.view.locks(&|leases| self.machine.leases().clients_of(leases))
     }
 
     /// Returns the sizes of the keys in a range, by prefix, in order.
@@ -166,7 +166,7 @@ impl StoredState {
         query: &StateQuery,
         mut visit: impl FnMut(StateRow) -> ControlFlow<()>,
     ) -> Result<()> {
-        self.view.query(query, &|lease| self.machine.leases().client_of(lease), &mut visit)
+        self.view.query(query, &|leases| self.machine.leases().clients_of(leases), &mut visit)
     }
 
     /// Returns the live keys in a range that differ in `other`, in order, at a revision of both.

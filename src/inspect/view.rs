@@ -10,10 +10,10 @@ use bytes::Bytes;
 use super::{LockEntry, PrefixUsage, StoredKey};
 use crate::codec::impl_encode;
 use crate::coordination::{is_entry_of_any_wait_queue, list_contenders};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{LeaseId, NodeId, Revision};
 use crate::mvcc::{
-    KeyRange, KeyValue, MvccReader, PinnedHistory, ReadPattern, Record, RevisionPin,
+    KeyRange, KeyValue, MvccReader, PinnedHistory, RangeSet, ReadPattern, Record, RevisionPin,
 };
 use crate::state_machine::{BackupVersion, StateMachine, decode_sections};
 use crate::storage;
@@ -64,8 +64,11 @@ impl_encode!(enum StateRow {
     1: Key(key), 2: Version(version), 3: Lost(error), 4: Lock(entry), 5: Usage(usage)
 });
 
-/// Returns the name of the client that has granted a lease, unless a member has.
-pub(crate) type ClientOfLease<'a> = &'a dyn Fn(LeaseId) -> Option<String>;
+/// Returns the names of the clients that have granted these leases.
+pub(crate) type ClientsOfLeases<'a> = &'a dyn Fn(&[LeaseId]) -> BTreeMap<LeaseId, String>;
+
+/// What each row in memory counts in addition to its key and its value.
+pub(crate) const ROW_BYTES: usize = 200;
 
 /// A state at one revision. Queries need no lock, and a running node continues meanwhile.
 pub(crate) struct StateView {
@@ -73,6 +76,10 @@ pub(crate) struct StateView {
     pub(crate) pin: RevisionPin,
     history: PinnedHistory,
     member_names: VecMap<NodeId, String>,
+    /// The keys among which a query looks for locks. All by default.
+    pub(crate) readable: RangeSet,
+    /// The size of the rows that a query may hold at once. Unlimited by default.
+    pub(crate) max_bytes: usize,
     /// The file with the values, if the state is that of a backup.
     pub(super) backup: Option<(Arc<ReadOnlyVfs>, PathBuf)>,
 }
@@ -82,14 +89,23 @@ impl StateView {
     pub(crate) fn new(machine: &StateMachine) -> Result<Self> {
         let (reader, history) = (machine.reader(), machine.mvcc().pin_history());
         let member_names = machine.members().iter().map(|it| (it.id, it.name.clone())).collect();
-        Ok(Self { pin: reader.pin(None)?, reader, history, member_names, backup: None })
+        let (pin, readable) = (reader.pin(None)?, RangeSet::of(&KeyRange::all()));
+        Ok(Self {
+            reader,
+            pin,
+            history,
+            member_names,
+            readable,
+            max_bytes: usize::MAX,
+            backup: None,
+        })
     }
 
     /// Calls `visit` with each result of a query, until it breaks.
     pub(crate) fn query(
         &self,
         query: &StateQuery,
-        client_of: ClientOfLease<'_>,
+        clients_of: ClientsOfLeases<'_>,
         visit: &mut dyn FnMut(StateRow) -> ControlFlow<()>,
     ) -> Result<()> {
         let rows: Box<dyn Iterator<Item = Result<StateRow>>> = match query {
@@ -104,7 +120,7 @@ impl StateView {
                 version => version.map(StateRow::Version),
             })),
             StateQuery::Locks => {
-                Box::new(self.locks(client_of)?.into_iter().map(StateRow::Lock).map(Ok))
+                Box::new(self.locks(clients_of)?.into_iter().map(StateRow::Lock).map(Ok))
             }
             StateQuery::Usage(range, depth) => {
                 Box::new(self.usage(range, *depth)?.into_iter().map(StateRow::Usage).map(Ok))
@@ -153,23 +169,43 @@ impl StateView {
         self.with_values(records).map(|record| Ok(BackupVersion::of_record(&record?)))
     }
 
-    pub(super) fn locks(&self, client_of: ClientOfLease<'_>) -> Result<Vec<LockEntry>> {
-        let all = self.live(KeyRange::all(), None)?;
-        let entries = all.filter(|kv| kv.as_ref().map_or(true, is_contender));
-        Ok(self.list_locks(self.load_values(entries.collect::<Result<_>>()?)?, client_of))
+    pub(super) fn locks(&self, clients_of: ClientsOfLeases<'_>) -> Result<Vec<LockEntry>> {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for range in self.readable.ranges() {
+            for kv in self.live(range, None)?.filter(|kv| kv.as_ref().map_or(true, is_contender)) {
+                let kv = kv?;
+                self.add_row(&mut bytes, kv.record().size(), "list the contenders of one lock")?;
+                entries.push(kv);
+            }
+        }
+        Ok(self.list_locks(self.load_values(entries)?, clients_of))
     }
 
-    /// Converts the keys of [contenders](is_contender), which have their values.
+    /// Adds a row of `size` bytes to a sum, unless that exceeds the limit.
+    fn add_row(&self, sum: &mut usize, size: usize, remedy: &str) -> Result<()> {
+        *sum += size + ROW_BYTES;
+        if *sum > self.max_bytes {
+            let text = format!(
+                "the result has more than {} bytes: {remedy}, or query a backup",
+                self.max_bytes
+            );
+            return Err(Error::new(ErrorKind::TooLarge, text));
+        }
+        Ok(())
+    }
+
+    /// Converts the keys of [contenders](is_contender), whose values are loaded or hidden.
     pub(crate) fn list_locks(
         &self,
         entries: Vec<KeyValue>,
-        client_of: ClientOfLease<'_>,
+        clients_of: ClientsOfLeases<'_>,
     ) -> Vec<LockEntry> {
+        let clients = clients_of(&Vec::from_iter(entries.iter().map(KeyValue::lease)));
         let mut listed = Vec::new();
         list_contenders(entries, &mut |name, kind, is_holder, mut contender| {
             contender.member_name =
                 contender.member.and_then(|id| self.member_names.get(&id).cloned());
-            contender.client = client_of(contender.lease);
+            contender.client = clients.get(&contender.lease).cloned();
             listed.push(LockEntry { name: name.clone(), kind, is_holder, contender });
         });
         listed
@@ -181,8 +217,12 @@ impl StateView {
             ends.take(depth).last().map_or(0, |(_, end)| end)
         };
         let mut by_prefix: BTreeMap<&[u8], PrefixUsage> = BTreeMap::new();
+        let mut bytes = 0;
         for record in self.history.records().filter(|record| range.contains(record.key())) {
             let usage = by_prefix.entry(&record.key()[..prefix_len(record.key())]).or_default();
+            if usage.versions == 0 {
+                self.add_row(&mut bytes, 0, "use a smaller depth or range")?;
+            }
             usage.versions += 1;
             usage.history_bytes += record.size() as u64;
         }

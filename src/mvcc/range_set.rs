@@ -34,13 +34,23 @@ impl RangeSet {
         self.intervals.insert(first, new);
     }
 
+    pub fn of(range: &KeyRange) -> Self {
+        let mut set = Self::default();
+        set.insert(range);
+        set
+    }
+
+    /// Returns the ranges in order.
+    pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
+        let range =
+            |it: &KeyInterval| KeyRange::from_etcd(&it.start, it.end.as_deref().unwrap_or(MIN_KEY));
+        self.intervals.iter().map(range)
+    }
+
     /// Returns the set with `prefix` before each key.
     pub fn add_prefix(&self, prefix: &Bytes) -> Self {
         let mut set = Self::default();
-        for KeyInterval { start, end } in &self.intervals {
-            let range = KeyRange::from_etcd(start, end.as_deref().unwrap_or(MIN_KEY));
-            set.insert(&range.add_prefix(prefix));
-        }
+        self.ranges().for_each(|range| set.insert(&range.add_prefix(prefix)));
         set
     }
 

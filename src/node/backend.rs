@@ -1,10 +1,12 @@
 //! How handles use a running node.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::shared::NodeShared;
 use crate::backend::{
-    Backend, BackendInfo, ConnectionState, Limits, LocalData, Scheduler, Submission, SubmitMode,
+    Backend, BackendInfo, ConnectionState, Limits, LocalData, MAX_NAMED_LEASES, Scheduler,
+    Submission, SubmitMode,
 };
 use crate::error::Result;
 use crate::format::Format;
@@ -166,7 +168,9 @@ impl LocalData for NodeShared {
         self.with_core(|core| Some(core.machine().members().get(member)?.name.clone()))
     }
 
-    fn client_of(&self, lease: LeaseId) -> Option<String> {
-        self.with_core(|core| core.machine().leases().client_of(lease))
+    fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {
+        // Writes wait for the lock, so each turn is short.
+        let look_up = |leases| self.with_core(|core| core.machine().leases().clients_of(leases));
+        leases.chunks(MAX_NAMED_LEASES).flat_map(look_up).collect()
     }
 }

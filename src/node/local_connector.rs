@@ -96,7 +96,12 @@ impl LocalLinkControl {
                 Poll::Ready(None) => break,
                 Poll::Pending => {}
             }
-            match member.poll_output(context) {
+            let response = if client.wants_input() {
+                member.poll_output(context)
+            } else {
+                member.poll_closed(context).map(|()| None)
+            };
+            match response {
                 Poll::Ready(Some(_)) if self.is_muted.load(Ordering::SeqCst) => {}
                 Poll::Ready(Some(bytes)) => client.receive(&bytes),
                 Poll::Ready(None) => return,

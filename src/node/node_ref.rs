@@ -1,5 +1,6 @@
 //! What the module `admin` needs of a node, without owning it.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,8 +12,9 @@ use super::shared::NodeShared;
 use super::snapshot_pace::SnapshotPace;
 use super::status::Status;
 use crate::api::Store;
-use crate::backend::Backend;
+use crate::backend::{Backend, LocalData};
 use crate::error::{Error, ErrorKind, Result};
+use crate::ids::LeaseId;
 use crate::lifecycle::NodeCore;
 use crate::storage::UPLOAD_FILE;
 use crate::sync::MutexGuard;
@@ -51,6 +53,10 @@ impl NodeRef {
             }
             Ok(read(core))
         })
+    }
+
+    pub(crate) fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {
+        self.0.clients_of(leases)
     }
 
     /// Returns the time of the lease clock in milliseconds, as this node estimates it.

@@ -189,10 +189,13 @@ impl LeaseTable {
         self.by_id.is_empty()
     }
 
-    /// Returns the name of the client that has granted a lease, unless a member has.
-    pub fn client_of(&self, id: LeaseId) -> Option<String> {
-        let owner = Some(&self.get(id)?.owner).filter(|name| !name.is_empty())?;
-        Some(String::from_utf8_lossy(owner).into_owned())
+    /// Returns the name of the client for each of these leases that a client has granted.
+    pub fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {
+        let named = |id: &LeaseId| {
+            let owner = Some(&self.get(*id)?.owner).filter(|name| !name.is_empty())?;
+            Some((*id, String::from_utf8_lossy(owner).into_owned()))
+        };
+        leases.iter().filter_map(named).collect()
     }
 
     pub fn get(&self, id: LeaseId) -> Option<&Lease> {

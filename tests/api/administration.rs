@@ -205,8 +205,51 @@ fn the_overview_of_many_keys_skips_most_and_says_so() -> Result<()> {
     fill("without a directory ")?;
     let (found, omitted) = scopes(node.monitor().overview().wait()?);
     assert_eq!(found, ",data/,later/");
-    assert!(omitted[1].contains("the keys after \"without"), "{omitted:?}");
+    assert!(omitted[1].contains("the keys from about \"without"), "{omitted:?}");
     let complete = scopes(admin(&node, Access::all()).overview()?);
     assert_eq!(complete, (",data/9/,data/,later/,z/".to_owned(), Vec::new()));
+    Ok(())
+}
+
+#[test]
+fn neither_backlogs_nor_the_values_of_candidates_hide_the_rest_of_the_overview() -> Result<()> {
+    let (_dir, node) = founded_node();
+    let (store, session) = (node.store(), node.store().session(TIMEOUT * 9).wait()?);
+    let campaign = |at| store.election(format!("{at}")).campaign(&session, vec![0; 900_000]).wait();
+    let _leaders = (0..10).map(campaign).collect::<Result<Vec<_>>>()?;
+    for queue in (0..300).map(|at| store.queue(format!("{at}"))) {
+        store.txn().then(Vec::from_iter((0..3).map(|_| queue.enqueue("")))).wait()?;
+    }
+    let overview = node.monitor().overview().wait()?;
+    assert_eq!((overview.locks.len(), overview.queues.len(), overview.omitted.len()), (10, 300, 0));
+    Ok(())
+}
+
+/// Calls `innermost` while `depth` queries wait for their reader.
+fn nest(reader: &Admin, depth: usize, innermost: &dyn Fn()) {
+    if depth == 0 {
+        return innermost();
+    }
+    let visit = |_| {
+        nest(reader, depth - 1, innermost);
+        ControlFlow::Break(())
+    };
+    reader.query(&StateQuery::History("k".into()), visit).unwrap();
+}
+
+#[test]
+fn clients_without_the_right_leave_calls_for_administrators() -> Result<()> {
+    let (_dir, node) = founded_node();
+    // More than the windows of a link hold, so that each call waits for its reader.
+    (0..24).try_for_each(|_| node.store().put("k", vec![0; 900_000]).wait().map(drop))?;
+    let server = node.client_server();
+    let [reader, operator] = [Access::all(), Access::all().administration()].map(|access| {
+        let server = server.clone();
+        Admin::new(LocalConnector::new(move || server.accept("client", access.clone())))
+    });
+    nest(&reader, 4, &|| {
+        assert!(reader.summary().unwrap_err().is_overloaded());
+        operator.summary().unwrap();
+    });
     Ok(())
 }

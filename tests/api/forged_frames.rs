@@ -5,11 +5,11 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_executor::block_on;
 use quorate::client::{ClientServer, Link, LocalConnector, connect};
 use quorate::internals::{
-    Announcement, COMMAND_HEADER_BYTES, ClientFrame, ClientStamp, Command, CommandResponse,
+    Announcement, COMMAND_HEADER_BYTES, ClientFrame, ClientStamp, Command, CommandResponse, Encode,
     EventFilter, Freshness, KeyIdentity, LinkIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES,
     MemberChange, MemberFrame, MemberMessage, OpCommand, PutCommand, Query, Rejection,
     RelayedWrite, Response, Restriction, TxnCommand, whole_frame,
@@ -273,4 +273,54 @@ fn a_second_copy_of_a_pending_write_ends_the_link() {
     forger.send(&ClientFrame::Write(write.clone()));
     assert!(matches!(forger.request(&ClientFrame::Write(write)), MemberMessage::Refused(_)));
     assert!(forger.next().is_none());
+}
+
+#[test]
+fn a_client_learns_only_the_clients_of_the_keys_that_it_may_read() {
+    let cluster = open(1);
+    let other = cluster.connect(&[0], "other", Access::all());
+    for key in ["own/k", "other/k"] {
+        other.put(key, "v").ttl(TIMEOUT * 9).wait().unwrap();
+    }
+    let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
+    let mut names = |key: &'static str| {
+        response(forger.request(&lookup(1, &Lookup::ClientNames(vec![key.into()]))))
+    };
+    assert!(matches!(names("own/k"), Ok(Response::ClientNames(it)) if it[0].1 == "other"));
+    assert!(names("other/k").unwrap_err().is_permission_denied());
+}
+
+fn tagged(tag: u8, field: &impl Encode) -> Vec<u8> {
+    let mut frame = BytesMut::from(&[tag][..]);
+    field.encode_to(&mut frame);
+    frame.into()
+}
+
+#[test]
+fn hand_made_requests_of_an_administrator_need_the_right() {
+    let cluster = open(1);
+    let server = cluster.at(0).client_server();
+    let id = cluster.at(0).id();
+    // The tags of a backup, two foundings, and three changes of the members, with their fields.
+    let requests = [
+        vec![4],
+        tagged(5, &None::<u64>),
+        tagged(5, &Some(4_u64)),
+        tagged(6, &id),
+        tagged(7, &3_usize),
+        tagged(8, &id),
+    ];
+    let denied = requests.map(|request| (request, "without the right"));
+    for (request, expected) in denied.into_iter().chain([(vec![99], "invalid frame")]) {
+        let mut link = server.accept("worker", Access::all());
+        let hello = ClientFrame::Administer { formats: FormatRange::SUPPORTED }.encode();
+        // The upload does not wait for its invitation.
+        for frame in [&hello[..], &request, b"\x04data"] {
+            link.receive(&whole_frame(Lane::Bulk, frame));
+        }
+        let output = std::iter::from_fn(|| block_on(poll_fn(|it| link.poll_output(it))));
+        let output = String::from_utf8_lossy(&Vec::from_iter(output.flatten())).into_owned();
+        assert!(output.contains(expected), "{request:?}: {output:?}");
+        assert!(!cluster.dir(0).join("upload").exists());
+    }
 }

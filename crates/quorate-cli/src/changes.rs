@@ -46,9 +46,12 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
     let (store, range) = (cluster.store(out)?, selected(arguments));
     // A client can have the right to delete keys, but not to read them.
     match store.range(range.clone()).count_only().wait().map(|found| found.count) {
-        Ok(0) => {}
+        Ok(0) => {
+            out.note("no such key exists");
+            return Ok(false);
+        }
         Ok(count) if range.single().is_none() => {
-            out.confirm(format_args!("delete the keys in {range:?}, which are {count}"))?;
+            out.confirm(format_args!("delete the {count} keys in {range:?}"))?;
         }
         Err(error) if !error.is_permission_denied() => return Err(error.into()),
         _ => out.confirm(format_args!("delete {range:?}"))?,
@@ -128,19 +131,18 @@ pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
         ))?;
     }
     let mut changed = 0;
-    for id in &ids {
-        let is_dead =
-            || queue.info(id).wait().map(|it| it.is_some_and(|it| it.state == JobState::Dead));
-        let is_changed = match command {
-            "retry" => queue.retry(id).wait()?,
-            _ => is_dead()? && queue.cancel(id).wait()?,
-        };
-        changed += u64::from(is_changed);
-        if !is_changed {
+    let result = ids.iter().try_for_each(|id| {
+        let is_dead = queue.info(id).wait()?.is_some_and(|it| it.state == JobState::Dead);
+        let change = || if command == "retry" { queue.retry(id) } else { queue.cancel(id) };
+        if is_dead && change().wait()? {
+            changed += 1;
+        } else {
             out.note(format_args!("{id} is not a dead job of this queue"));
         }
-    }
+        anyhow::Ok(())
+    });
     out.record(vec![("jobs", Number(changed))]);
+    result?;
     Ok(changed == ids.len() as u64)
 }
 

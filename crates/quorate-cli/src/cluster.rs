@@ -82,12 +82,19 @@ impl Cluster {
 
     /// Returns a node with current data. Without one, warns and returns the most recent node.
     pub(crate) fn choose(&self, out: &mut Output) -> Result<ClusterNode> {
-        let node = self.choose_among(self.ask_all()?)?;
+        let mut silent = Vec::new();
+        let answers = self.ask_all()?.into_iter().inspect(|answer| {
+            silent.extend(answer.as_ref().err().map(|(at, error)| format!("{at}: {error}")));
+        });
+        let node = self.choose_among(answers)?;
         if let Some(age) = node.summary.data_age {
             let (name, age) = (&node.summary.name, age.as_secs());
             out.note(format_args!(
-                "warning: {name} has no quorum: its data is at least {age} s old"
+                "warning: no quorum has confirmed {name}: its data is at least {age} s old"
             ));
+            for failure in silent {
+                out.note(format_args!("warning: this node may have newer data: {failure}"));
+            }
         }
         Ok(node)
     }

@@ -41,7 +41,11 @@ fn main() -> ExitCode {
                 Some(error) if error.is_unknown() => UNKNOWN_OUTCOME,
                 Some(error) if error.is_corrupt() => FINDING,
                 Some(error) if error.is_permission_denied() => DENIED,
-                Some(error) if error.is_unavailable() || error.is_timeout() => UNAVAILABLE,
+                Some(error)
+                    if error.is_unavailable() || error.is_timeout() || error.is_overloaded() =>
+                {
+                    UNAVAILABLE
+                }
                 _ => FAILURE,
             })
         }

@@ -46,7 +46,7 @@ pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
         let text = if error.is_unknown() {
             format!("{name} may have founded a cluster: check `quorate status` before a retry")
         } else {
-            format!("{name} has founded no cluster")
+            format!("{name} did not found a cluster")
         };
         anyhow::Error::new(error).context(text)
     })?;

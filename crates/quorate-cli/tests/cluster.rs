@@ -6,10 +6,12 @@
 )]
 
 use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
+use quorate::schedule::Schedule;
 use quorate::{Access, Config, Node, Store};
 use quorate_tcp::internals::{ProcessCluster, TestAuthority, reserve_port};
 use quorate_tcp::{TcpTransport, Tls};
@@ -126,7 +128,7 @@ fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
     cluster.check_as("worker", "found --node a", 3, "administration");
     cluster.check("found --node a", 0, "a has founded");
     cluster.wait_for("members --json", r#""role":"voter""#, 3);
-    cluster.check("found --node b", 2, "has founded no cluster");
+    cluster.check("found --node b", 2, "did not found a cluster");
     bad_connections_get_clear_errors(&cluster);
     keys_are_written_and_watched(&cluster);
     locks_and_jobs_are_found_and_freed(&cluster);
@@ -141,14 +143,16 @@ fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
     cluster.check("members remove c", 2, "--yes");
     cluster.check("backup saved --node a", 0, "revision");
     assert!(cluster.processes.log("a").contains(r#"client="operator" action="make a backup""#));
-    for (command, key) in [("keys", ""), ("history", " color"), ("usage", ""), ("locks", "")] {
+    for (command, key) in
+        [("keys", ""), ("get", " color"), ("history", " color"), ("usage", ""), ("locks", "")]
+    {
         let (line, in_backup) = (&format!("{command}{key}"), format!("{command} saved{key}"));
         assert_eq!(cluster.check(line, 0, ""), cluster.check(&in_backup, 0, ""));
     }
 
     NAMES[1..].iter().for_each(|name| cluster.processes.kill(name));
-    cluster.wait_for("get color", "a has no quorum", 1);
-    cluster.check("get color", 0, "green");
+    cluster.wait_for("get color", "no quorum has confirmed a", 1);
+    assert!(cluster.check("get color", 0, "green").contains("may have newer data"));
     cluster.check("status", 1, "refused");
     cluster.check("put color red --timeout 2", 4, "quorum");
     all_members_are_lost_and_restored(&mut cluster);
@@ -158,6 +162,13 @@ fn bad_connections_get_clear_errors(cluster: &Deployment) {
     cluster.check_as("stranger", "status", 3, "refuses the client");
     let member_port = &cluster.member_ports[0];
     cluster.check(&format!("status --endpoints {member_port}"), 4, member_port);
+    // A server of gRPC, such as etcd, begins with the settings of HTTP/2.
+    let other = TcpListener::bind("127.0.0.1:0").unwrap();
+    let line = format!("status --no-tls --endpoints {}", other.local_addr().unwrap());
+    let settings = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 5, 0, 0, 64, 0];
+    let server = std::thread::spawn(move || other.accept().unwrap().0.write_all(&settings));
+    cluster.check(&line, 4, "port");
+    server.join().unwrap().unwrap();
     cluster.check("status --no-tls", 4, "TLS");
     cluster.check("status --endpoints nowhere", 2, "HOST:PORT");
 }
@@ -178,7 +189,7 @@ fn keys_are_written_and_watched(cluster: &Deployment) {
     assert_eq!(cluster.check("get large --raw", 0, "").len(), 900_000);
 
     cluster.check("put old/1 x", 0, "revision");
-    cluster.check("delete --prefix old/", 2, "which are 1");
+    cluster.check("delete --prefix old/", 2, "the 1 keys");
     cluster.check("delete --prefix old/ --yes --json", 0, r#""deleted":1"#);
     cluster.check("get old/1", 1, "does not exist");
 }
@@ -202,6 +213,19 @@ fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {
     cluster.check("queues delete mail --scope eu/ --all --yes", 0, "");
     cluster.check("queues --json", 0, r#""claimed":1,"dead":0"#);
 
+    let daily = Schedule::every("daily", MINUTE * 24 * 60, worker.queue("mail").enqueue(""));
+    worker.schedules().declare(daily).wait().unwrap();
+    cluster.check("schedules --json", 0, r#""name":"daily""#);
+    let shards = worker.shards("users", 2).run("w1", async |shard| -> quorate::Result<()> {
+        shard.stopping().await;
+        Ok(())
+    });
+    let handle = shards.handle();
+    let shards = std::thread::spawn(|| shards.wait());
+    cluster.wait_for("shards --json", r#""shards":[0,1],"worker":"w1""#, 1);
+    handle.stop();
+    shards.join().unwrap().unwrap();
+
     let holder: Value = serde_json::from_str(&cluster.check("locks --json", 0, "")).unwrap();
     assert_eq!([&holder["name"], &holder["client"]], ["report", "worker"]);
     let lease = holder["lease"].as_str().unwrap();
@@ -219,7 +243,7 @@ fn all_members_are_lost_and_restored(cluster: &mut Deployment) {
     let (root, data) = (cluster.processes.root(), cluster.processes.dir("b").join("data"));
     let saved = fs::read(root.join("saved")).unwrap();
     fs::write(root.join("cut"), &saved[..saved.len() / 2]).unwrap();
-    cluster.check("found --node b --from cut", 1, "has founded no cluster");
+    cluster.check("found --node b --from cut", 1, "did not found a cluster");
     cluster.check_as("worker", "found --node b --from saved", 3, "administration");
     assert!(!data.join("upload").exists() && !data.join("identity").exists());
     cluster.check("found --node b --from saved", 0, "b has founded");

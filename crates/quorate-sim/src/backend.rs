@@ -26,9 +26,8 @@ pub(super) trait Runtime: Send + Sync {
     /// Schedules an event loop iteration. Returns false while the world is locked.
     fn try_wake(&self, position: usize) -> bool;
 
-    /// Returns the client that has granted a lease, as a member knows it. Only tasks ask, so the
-    /// world is not locked.
-    fn client_of(&self, position: usize, lease: LeaseId) -> Option<String>;
+    /// Returns the clients of leases, or `None` if the member is down or the world is locked.
+    fn clients_of(&self, position: usize, leases: &[LeaseId]) -> Option<BTreeMap<LeaseId, String>>;
 
     /// Returns whether the simulation is running, which means that the caller is a simulated task.
     fn is_running(&self) -> bool;
@@ -256,8 +255,9 @@ impl LocalData for SimBackend {
         self.names.lock().1.get(&member).cloned()
     }
 
-    fn client_of(&self, lease: LeaseId) -> Option<String> {
-        self.runtime.upgrade()?.client_of(self.position, lease)
+    fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {
+        let runtime = self.runtime.upgrade();
+        runtime.and_then(|it| it.clients_of(self.position, leases)).unwrap_or_default()
     }
 }
 

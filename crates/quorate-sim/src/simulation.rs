@@ -1,6 +1,7 @@
 //! The state that the cluster, its handles and its tasks share.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -101,8 +102,8 @@ impl Runtime for Simulation {
         self.world.try_lock().map(|mut world| world.schedule_iteration(position)).is_some()
     }
 
-    fn client_of(&self, position: usize, lease: LeaseId) -> Option<String> {
-        self.world.try_lock()?.nodes[position].core()?.machine().leases().client_of(lease)
+    fn clients_of(&self, position: usize, leases: &[LeaseId]) -> Option<BTreeMap<LeaseId, String>> {
+        Some(self.world.try_lock()?.nodes[position].core()?.machine().leases().clients_of(leases))
     }
 
     fn is_running(&self) -> bool {

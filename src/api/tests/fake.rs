@@ -4,6 +4,7 @@ pub(crate) mod stepping;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -347,7 +348,9 @@ impl FakeNodeState {
             Request::KeepAlive(lease) => Response::Applied(self.renew(lease)),
             Request::OpenLease(opening) => Response::Opened(self.open_lease(*opening)),
             Request::Lookup(lookup) => self.look_up(*lookup),
-            Request::Read | Request::Transfer(_) | Request::EndSessions => Response::Done,
+            Request::Read | Request::Probe | Request::Transfer(_) | Request::EndSessions => {
+                Response::Done
+            }
             other => panic!("`submit` does not accept {other:?}"),
         }
     }
@@ -454,7 +457,7 @@ fn describe(request: &Request) -> String {
         Request::Write(_) => "write".to_owned(),
         Request::Compact(_) => "physical compaction".to_owned(),
         Request::Values { .. } => panic!("a fake node has no files"),
-        Request::Read => "read".to_owned(),
+        Request::Read | Request::Probe => "read".to_owned(),
         Request::Transfer(to) => format!("transfer to {to}"),
         Request::KeepAlive(lease) => format!("keep {lease} alive"),
         Request::OpenLease(opening) => {
@@ -578,7 +581,7 @@ impl LocalData for FakeNode {
         Some(self.state.lock().machine.members().get(member)?.name.clone())
     }
 
-    fn client_of(&self, lease: LeaseId) -> Option<String> {
-        self.state.lock().machine.leases().client_of(lease)
+    fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {
+        self.state.lock().machine.leases().clients_of(leases)
     }
 }

@@ -233,8 +233,7 @@ impl QueueReader {
         let now: u64 = self.context.submit(Request::lookup(Lookup::Clock)).await?;
         let jobs = records.iter().map(|kv| self.describe_one(kv, revision, now));
         let mut jobs = try_join_all(jobs).await?;
-        let leases = jobs.iter().filter_map(|job| job.lease).collect();
-        let names = client_names(&self.context, leases).await?;
+        let names = client_names(&self.context, &records).await?;
         jobs.iter_mut()
             .for_each(|job| job.client = job.lease.and_then(|it| names.get(&it).cloned()));
         Ok(jobs)

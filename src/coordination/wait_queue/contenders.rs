@@ -130,8 +130,7 @@ impl ContenderQuery {
         let mut holders_first: Vec<Contender> = entries.iter().map(Contender::new).collect();
         let members = holders_first.iter().filter_map(|contender| contender.member).collect();
         let names = member_names(context, members).await?;
-        let others = holders_first.iter().filter(|contender| contender.member.is_none());
-        let clients = client_names(context, others.map(|it| it.lease).collect()).await?;
+        let clients = client_names(context, &entries).await?;
         for contender in &mut holders_first {
             contender.client = clients.get(&contender.lease).cloned();
             contender.member_name = contender.member.and_then(|id| names.get(&id).cloned());

@@ -81,7 +81,7 @@ pub(crate) fn list_contenders(
 fn classify(kv: &KeyValue) -> Option<(Bytes, ContenderKind)> {
     let Some(key) = ReservedKey::parse(kv.key()) else {
         let name = &kv.key()[..kv.key().iter().rposition(|byte| *byte == b'/')?];
-        let is_lock = entry_suffix(kv).is_none() && kv.value().is_empty();
+        let is_lock = entry_suffix(kv).is_none() && kv.record().value_len() == 0;
         let kind = if is_lock { ContenderKind::Lock } else { ContenderKind::Election };
         return Some((Bytes::copy_from_slice(name), kind));
     };

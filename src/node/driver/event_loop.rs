@@ -10,7 +10,7 @@ use crate::agent::{StageTimes, Timers};
 use crate::application_code::contain_panics;
 use crate::backend::{Limits, Lookup, MAX_NAMED_LEASES, Request};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{LeaseId, Revision};
+use crate::ids::Revision;
 use crate::lifecycle::{CoreStatus, NodeCore};
 use crate::managed_lease::{LeaseState, ManagedLease};
 use crate::mvcc::MissingValues;
@@ -297,7 +297,7 @@ impl Driver {
                 }
                 _ => Input::Inspect { request_id },
             },
-            Request::Read => Input::Read { request_id, deadline },
+            Request::Read | Request::Probe => Input::Read { request_id, deadline },
             Request::ListMembers => Input::Inspect { request_id },
             Request::Values { missing, .. } => {
                 let (files, stubs) =
@@ -468,9 +468,10 @@ fn look_up(core: &NodeCore, request: &Request) -> Result<Response> {
         }
         Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(range)),
         Lookup::Clock => Response::Clock(core.estimate_clock()),
-        Lookup::ClientNames(leases) => {
-            let named = |id: &LeaseId| Some((*id, machine.leases().client_of(*id)?));
-            Response::ClientNames(leases.iter().take(MAX_NAMED_LEASES).filter_map(named).collect())
+        Lookup::ClientNames(keys) => {
+            let view = machine.mvcc().view();
+            let leases = Vec::from_iter(keys.iter().filter_map(|key| Some(view.get(key)?.lease())));
+            Response::ClientNames(machine.leases().clients_of(&leases).into_iter().collect())
         }
         Lookup::MemberNames => Response::MemberNames(
             core.member_list().members.into_iter().map(|it| (it.id, it.name)).collect(),

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::mailbox::PendingRequest;
-use crate::agent::{SlowCallLog, StageClock, StageTimes};
+use crate::agent::{SlowCallLog, StageClock, StageTimes, WaitStage};
 use crate::application_code::log_event;
-use crate::backend::{Request, Response};
+use crate::backend::{Lookup, Request, Response};
 use crate::lifecycle::NodeCore;
 use crate::time::Instant;
 
@@ -46,7 +46,13 @@ impl SlowRequests {
                 error.append(format_args!("; it has mostly waited for {}", times().longest().0));
             }
             if SlowCallLog::is_slow(now, self.threshold, &pending.response) {
-                let times = times();
+                let times = match &pending.request {
+                    Request::Values { .. } => times().outside_the_log(WaitStage::Disk),
+                    Request::Lookup(lookup) if !matches!(**lookup, Lookup::Lease { .. }) => {
+                        times().outside_the_log(WaitStage::Queue)
+                    }
+                    _ => times(),
+                };
                 self.last = Some((now, times));
                 if let Some(call) = self.log.record(now, &mut pending.response) {
                     let (cluster, member) = (core.address().cluster, core.name().to_owned());

@@ -274,7 +274,7 @@ impl ClientWrites {
         for (owner, mut response) in self.pending.expire(cx) {
             if let Response::Failed(error) = &mut response {
                 let stage =
-                    if cx.route.is_some() { "its member, which logs why" } else { "a link" };
+                    if cx.route.is_some() { "its member: see that member's log" } else { "a link" };
                 error.append(format_args!("; the client was waiting for {stage}"));
             }
             self.complete(cx, owner, response);

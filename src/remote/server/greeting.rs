@@ -25,7 +25,11 @@ impl ServedClient {
         stream: &mut LinkStream,
     ) -> Result<Box<dyn LinkEnd>> {
         link_format(self.store.info().format, self.store.limits().formats, formats)?;
-        let admin = self.server.admin.as_ref().ok_or_else(|| Error::denied("this is no node"))?;
+        let admin = self
+            .server
+            .admin
+            .as_ref()
+            .ok_or_else(|| Error::denied("this server does not accept administrators"))?;
         Ok(admin.accept(&self.name, &self.store, std::mem::take(stream)))
     }
 
@@ -41,7 +45,7 @@ impl ServedClient {
         let (before, limits) = (self.store.info(), self.store.limits());
         // The read also keeps a new client from choosing a cluster that may never open.
         if before.cluster != cluster || before.revision < seen {
-            self.store.submit::<()>(Request::Read, limits.election_timeout).await?;
+            self.store.submit::<()>(Request::Probe, limits.election_timeout).await?;
         }
         let info = self.store.info();
         if cluster.get() != 0 && (info.cluster != cluster || info.revision < seen) {

@@ -378,7 +378,7 @@ impl MemberLink {
         let since = Instant::from_nanos(server.confirming_since.load(Ordering::Relaxed));
         if now.since(since) >= timeout / 4 && !self.is_current_within(timeout / 4) {
             server.confirming_since.store(now.nanos(), Ordering::Relaxed);
-            drop(server.store.start(Request::Read, timeout));
+            drop(server.store.start(Request::Probe, timeout));
         }
     }
 

@@ -8,7 +8,7 @@ use super::ServedClient;
 use crate::api::call::FromResponse;
 use crate::api::kv::MIN_RELAYED_TXN_OPS;
 use crate::backend::{
-    ChunkQuery, Freshness, KeyHash, Lookup, MAX_RESPONSE_BYTES, Request, Response,
+    ChunkQuery, Freshness, KeyHash, Lookup, MAX_NAMED_LEASES, MAX_RESPONSE_BYTES, Request, Response,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::LeaseId;
@@ -75,7 +75,12 @@ impl ServedClient {
                     compacted: hashed.compacted,
                 })
             }
-            Lookup::MemberNames | Lookup::ClientNames(_) | Lookup::Clock => {
+            Lookup::ClientNames(mut keys) => {
+                keys.truncate(MAX_NAMED_LEASES);
+                keys.iter().try_for_each(|key| store.scope().check_read_key(key))?;
+                store.submit(Request::lookup(Lookup::ClientNames(keys)), timeout).await?
+            }
+            Lookup::MemberNames | Lookup::Clock => {
                 store.submit(Request::lookup(lookup), timeout).await?
             }
             other => unreachable!("`look_up` handles {other:?}"),

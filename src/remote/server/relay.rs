@@ -88,7 +88,7 @@ impl ServedClient {
 
     fn has_granted(&self, lease: LeaseId) -> bool {
         let local = self.server.backend.local().expect("a node serves clients");
-        local.client_of(lease).is_some_and(|name| name == self.name)
+        local.clients_of(&[lease]).values().any(|name| *name == self.name)
     }
 
     /// Fails if a client has not found a lease to revoke only because it lacks the right.

@@ -29,7 +29,7 @@ use crate::scoped_task::ScopedTask;
 const PROBES_PORT: u16 = 8080;
 const PAGE_PORT: u16 = 8081;
 
-/// A port ends a connection when this many newer ones have arrived, so idle ones block nothing.
+/// Beyond this number of connections, a port ends the oldest one, so idle ones block nothing.
 const MAX_CONNECTIONS: usize = 64;
 
 /// A connection carries one request, and ends after this time.
@@ -131,6 +131,7 @@ async fn accept(listener: TcpListener, routes: Router) {
         let mut builder = http1::Builder::new();
         builder.keep_alive(false).max_buf_size(MAX_BUFFER_BYTES);
         let connection = builder.serve_connection(TokioIo::new(socket), service);
+        connections.retain(|it: &ScopedTask| !it.is_finished());
         if connections.len() == MAX_CONNECTIONS {
             connections.pop_front();
         }

@@ -1,14 +1,7 @@
 //! HTTP routes with probes for a supervisor, and a page for an operator. Needs the feature `http`.
 //!
-//! | route | response |
-//! |---|---|
-//! | `/live` | 200 until the node halts, even without a quorum; then 503 |
-//! | `/ready` | 200 if the member [is ready](quorate::Node::wait_ready) within a second, or 503 |
-//! | `/overview` | a page that shows the overview, and refreshes itself |
-//! | `/overview.json` | the [`Overview`](quorate::admin::Overview), at most a second old |
-//!
-//! The routes only read, and have no login. The overview has no values and no error texts of jobs,
-//! but the names of members, clients, locks and queues.
+//! The routes only read, and have no login. The
+//! [guide](quorate::guides::administration#the-page-and-the-probes) lists them.
 //!
 //! ```no_run
 //! # fn example(node: quorate::Node) -> std::io::Result<()> {

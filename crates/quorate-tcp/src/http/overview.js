@@ -2,6 +2,7 @@
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 8000;
+const SELECTION_MS = 10000;
 const MAX_ROWS = 200;
 const MAX_NAMES = 5;
 
@@ -133,7 +134,8 @@ function render({ node, locks, queues, schedules, shards, omitted }) {
       owners: (it) => Object.entries(it.workers).map(([a, b]) => `${a}: ${runs(b)}`).join("\n"),
     }),
     space(node),
-    ...omitted.slice(0, MAX_NAMES).map((it) => faint(`Not searched: ${it}.`)),
+    ...omitted.map((it) => faint(`Not searched: ${it}.`)),
+    omitted.length ? faint("The program quorate searches all keys.") : "",
   );
 }
 
@@ -144,7 +146,7 @@ async function refresh(shownAt) {
     if (!response.ok) throw new Error(await response.text());
     const overview = await response.json();
     // A new page would end the selection of a name that the operator is copying.
-    if (document.getSelection().isCollapsed) {
+    if (document.getSelection().isCollapsed || Date.now() - shownAt > SELECTION_MS) {
       render(overview);
       shownAt = Date.now();
     }

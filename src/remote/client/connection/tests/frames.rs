@@ -68,7 +68,7 @@ fn lookups() -> Vec<Lookup> {
         Lookup::AwaitKeyGone(key),
         Lookup::AwaitJob("queue".into()),
         Lookup::Clock,
-        Lookup::ClientNames(vec![LEASE]),
+        Lookup::ClientNames(vec!["key".into()]),
     ]
 }
 

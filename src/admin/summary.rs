@@ -115,14 +115,21 @@ impl NodeSummary {
         };
         let mut members: Vec<_> = list.members.iter().map(describe).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
-        let mut alarms = own_alarms(&status, data_age.is_none());
-        alarms.extend(slow_call_alarm(monitor));
+        // A slow call says more about the cause than the missing confirmation does.
+        let slow_call = slow_call_alarm(monitor);
+        let mut alarms = own_alarms(&status, data_age.is_none() || slow_call.is_some());
+        alarms.extend(slow_call);
         let others = members.iter().filter(|it| it.id != status.id && list.leader.is_some());
         alarms.extend(others.filter_map(|member| {
             let problem = format!("the member {:?} {}", member.name, member.obstacle.as_ref()?);
-            let remedy = "check that its process runs, and read its log; until it is ready, do \
-                          not stop another member";
+            let remedy = "stop no other member meanwhile; if this lasts, check that its process \
+                          runs, and read its log";
             Some(Alarm::new(problem, remedy))
+        }));
+        let (count, wanted) = (members.len(), list.target_voters);
+        alarms.extend((status.is_ready && count < wanted).then(|| {
+            let remedy = "start more replicas, or run `quorate members set-voters`";
+            Alarm::new(format!("the cluster has {count} members for {wanted} voters"), remedy)
         }));
         Ok(Self {
             name: status.name,
@@ -161,7 +168,7 @@ fn obstacle_of(
     Some(delay.to_string())
 }
 
-fn own_alarms(status: &Status, is_confirmed: bool) -> Vec<Alarm> {
+fn own_alarms(status: &Status, is_explained: bool) -> Vec<Alarm> {
     let Status { store, disk, checks, .. } = status;
     let obstacle = status.obstacle.as_deref().filter(|_| status.halted.is_none());
     let mut alarms = Vec::from_iter(obstacle.map(|it| Alarm::new("this node is not ready", it)));
@@ -172,7 +179,7 @@ fn own_alarms(status: &Status, is_confirmed: bool) -> Vec<Alarm> {
         (status.halted.as_deref(), store.live_bytes >= store.quota_bytes / 4 * 3);
     add(halted.is_some(), halted.unwrap_or_default(), "remove the cause, and restart the process");
     add(
-        !is_confirmed && status.is_ready,
+        !is_explained && status.is_ready,
         "no quorum has confirmed this node in time",
         "check the other members, the network and the disks",
     );
@@ -184,7 +191,9 @@ fn own_alarms(status: &Status, is_confirmed: bool) -> Vec<Alarm> {
     let percent = u128::from(store.live_bytes) * 100 / u128::from(store.quota_bytes.max(1));
     add(
         is_nearly_full || store.is_at_quota,
-        &format!("the live keys take {percent} % of the quota, beyond which writes fail"),
+        &format!(
+            "the live keys take {percent} % of the quota, beyond which writes and schedules fail"
+        ),
         "find the largest prefixes with `quorate usage` and delete keys, or raise quota_bytes",
     );
     add(
@@ -207,13 +216,13 @@ fn own_alarms(status: &Status, is_confirmed: bool) -> Vec<Alarm> {
 
 fn slow_call_alarm(monitor: &Monitor) -> Option<Alarm> {
     let (age, stages) = monitor.node.last_slow_call().filter(|(age, _)| *age < SLOW_CALL_AGE)?;
-    let (stage, waited) = stages.longest();
+    let stage = stages.longest();
     let remedy = match stage {
         WaitStage::Queue => "send fewer or smaller writes at once, or give the process more cores",
         WaitStage::Disk => "check the disk of this member, and what else writes to it",
         WaitStage::Quorum => "check the network, and the disks and processes of the other members",
         WaitStage::Apply => "look for large transactions and deletions, and for a lack of cores",
     };
-    let (age, waited) = (age.as_secs(), waited.as_millis());
-    Some(Alarm::new(format!("{age} s ago, a call waited {waited} ms for {stage}"), remedy))
+    let (age, total) = (age.as_secs(), stages.total().as_millis());
+    Some(Alarm::new(format!("{age} s ago, a call took {total} ms, mostly for {stage}"), remedy))
 }

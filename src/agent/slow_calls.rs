@@ -49,9 +49,13 @@ impl StageTimes {
         self
     }
 
-    pub fn longest(&self) -> (WaitStage, Duration) {
+    pub fn total(&self) -> Duration {
+        self.0.iter().sum()
+    }
+
+    pub fn longest(&self) -> WaitStage {
         let stages = [WaitStage::Disk, WaitStage::Quorum, WaitStage::Apply, WaitStage::Queue];
-        stages.into_iter().zip(self.0).max_by_key(|(_, time)| *time).expect("there are stages")
+        stages.into_iter().zip(self.0).max_by_key(|(_, time)| *time).expect("there are stages").0
     }
 }
 
@@ -167,7 +171,7 @@ mod tests {
             }
             let times = clock.times(at(start - 5), mark);
             assert_eq!(times, StageTimes([800, 30, 0, 5].map(Duration::from_millis)));
-            assert_eq!(times.longest().0, WaitStage::Disk);
+            assert_eq!(times.longest(), WaitStage::Disk);
             let lookup = times.outside_the_log(WaitStage::Queue);
             assert_eq!(lookup, StageTimes([0, 0, 0, 835].map(Duration::from_millis)));
         }

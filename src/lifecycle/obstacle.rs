@@ -244,8 +244,8 @@ fn search_obstacle(node: &NodeView<'_>) -> String {
         (false, _) if !node.is_empty() => {
             format!("no other replica has data: {LOST_QUORUM_REMEDY}")
         }
-        (false, _) => "no replica that has answered has data: if the cluster is new, call \
-                       found on one of them"
+        (false, _) => "no replica that has answered has data: if the cluster is new, run \
+                       `quorate found`, or call found on one of them"
             .into(),
     }
 }

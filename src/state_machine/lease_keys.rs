@@ -25,13 +25,6 @@ impl Default for LeaseKeys {
 }
 
 impl StateMachine {
-    /// Returns at least all keys that have a lease at the newest revision. Some can repeat.
-    pub fn leased_keys(&self) -> impl Iterator<Item = &[u8]> {
-        let detached = self.unfinished.iter().flat_map(|unfinished| &unfinished.detached);
-        let attached = self.state.leases.iter().flat_map(|(_, lease)| lease.keys());
-        attached.chain(detached.map(KeyValue::key))
-    }
-
     /// Returns the keys of a lease as of the newest revision, which must be published.
     pub fn lease_keys(&self, id: LeaseId) -> Result<LeaseKeys> {
         let Some(lease) = self.state.leases.get(id) else { return Ok(LeaseKeys::default()) };

@@ -33,7 +33,7 @@ fn empty_replicas_wait_for_one_call_of_found() {
     let cluster = unfounded(3);
     start_all(&cluster, 3);
     let ids = [0, 1, 2].map(|member| cluster.id(member));
-    assert_unavailable(&cluster, 0, "if the cluster is new, call found on one of them");
+    assert_unavailable(&cluster, 0, "if the cluster is new, run `quorate found`");
     for member in 0..3 {
         let status = cluster.at(member).status();
         assert_eq!((status.state, status.cluster.get()), (MemberState::Searching, 0));

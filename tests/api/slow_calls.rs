@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate::{Access, Store};
 
-use super::cluster::{ClusterChecks, TIMEOUT, assert_says, open_with};
+use super::cluster::{ClusterChecks, TIMEOUT, assert_says, open_with, prepare};
 use super::faults::FaultyDisk;
 use super::halting::open_with_faulty_disks;
 use super::log_events;
@@ -75,4 +75,14 @@ fn a_timeout_names_the_quorum_if_the_disks_of_the_others_are_slow() {
     let error = cluster.store_at(leader).put("k", "v").timeout(THRESHOLD * 3).wait().unwrap_err();
     assert_says(&error, "waited for a quorum");
     others().for_each(|it| it.unblock_syncs());
+}
+
+#[test]
+fn waiting_for_a_new_cluster_is_no_alarm() {
+    let cluster = prepare(3, |_, config| config.slow_call_threshold(THRESHOLD));
+    cluster.start(0).wait().unwrap();
+    let node = cluster.at(0);
+    node.store().put("k", "v").timeout(THRESHOLD + THRESHOLD / 4).wait().unwrap_err();
+    let alarms = node.monitor().overview().wait().unwrap().node.alarms;
+    assert_eq!(Vec::from_iter(alarms.iter().map(|it| &*it.problem)), ["this node is not ready"]);
 }

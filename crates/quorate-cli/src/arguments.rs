@@ -42,7 +42,7 @@ fn cluster_options() -> [Arg; 7] {
         file("tls-key", "The key of this client").env("QUORATE_TLS_KEY"),
         flag("no-tls", "Connects to ports without TLS"),
         option("node", "NAME", "Sends a request that needs no quorum to this node"),
-        option("timeout", "SECONDS", "How long to wait for the cluster")
+        option("timeout", "SECONDS", "How long to wait for the cluster; at least 2")
             .value_parser(value_parser!(u64).range(2..=86_400))
             .default_value("10"),
     ]
@@ -125,7 +125,8 @@ fn cluster_commands() -> [Command; 9] {
 
 fn members() -> Command {
     let member = || Arg::new("member").value_name("MEMBER").help("A name or an id").required(true);
-    let count = Arg::new("count").value_name("N").required(true).value_parser(value_parser!(usize));
+    let count =
+        Arg::new("count").value_name("N").required(true).value_parser(value_parser!(u8).range(1..));
     Command::new("members").about("Lists or changes the members").subcommands([
         Command::new("list").about("Lists the members; the default"),
         Command::new("remove").about("Removes a member").arg(member()),

@@ -1,11 +1,13 @@
 //! The commands that use a running cluster as an ordinary client.
 
 use std::io::{Read, stdin};
+use std::ops::ControlFlow;
 
 use anyhow::Result;
 use clap::ArgMatches;
+use quorate::inspect::{StateQuery, StateRow};
 use quorate::queue::{JobInfo, JobState, Queue};
-use quorate::{KeyRange, LeaseId, Revision};
+use quorate::{Bytes, Error, KeyRange, LeaseId, Revision};
 
 use crate::cluster::Cluster;
 use crate::commands::range;
@@ -17,8 +19,11 @@ use crate::text::escape;
 /// No member accepts a larger request.
 const MAX_VALUE_BYTES: u64 = 64 << 20;
 
-/// The number of keys that the question before a revocation names.
+/// The number of locks and of keys that the question before a revocation names.
 const NAMED_KEYS: usize = 5;
+
+/// The keys of locks, queues and similar types contain this.
+const RESERVED_MARKER: &[u8] = b"\xffquorate/";
 
 const PAGE_JOBS: usize = 1_000;
 
@@ -26,11 +31,18 @@ fn bytes<'a>(arguments: &'a ArgMatches, name: &str) -> Option<&'a Vec<u8>> {
     arguments.get_one(name)
 }
 
+fn is_reserved(key: &[u8]) -> bool {
+    key.windows(RESERVED_MARKER.len()).any(|part| part == RESERVED_MARKER)
+}
+
 pub(crate) fn put(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let key = bytes(arguments, "key").expect("it is required");
     let mut value = bytes(arguments, "value").cloned().unwrap_or_default();
     if !arguments.contains_id("value") {
         stdin().take(MAX_VALUE_BYTES + 1).read_to_end(&mut value)?;
+    }
+    if is_reserved(key) {
+        out.confirm(format_args!("overwrite {}, a key of a lock or a similar type", escape(key)))?;
     }
     let done = cluster.store(out)?.put(key, value).timeout(cluster.timeout).wait()?;
     out.record(vec![("revision", Number(done.header.revision.get()))]);
@@ -51,7 +63,10 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
             return Ok(false);
         }
         Ok(count) if range.single().is_none() => {
-            out.confirm(format_args!("delete the {count} keys in {range:?}"))?;
+            let prefix = bytes(arguments, "prefix").map(|it| format!("the prefix {}", escape(it)));
+            let place = prefix.unwrap_or_else(|| format!("the range {range:?}"));
+            let kept = if is_reserved(range.start()) { "" } else { ", but no locks or jobs" };
+            out.confirm(format_args!("delete up to {count} keys in {place}{kept}"))?;
         }
         Err(error) if !error.is_permission_denied() => return Err(error.into()),
         _ => out.confirm(format_args!("delete {range:?}"))?,
@@ -69,11 +84,17 @@ pub(crate) fn watch(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
         watch = watch.from_revision(Revision::new(*revision));
     }
     for batch in watch.start()? {
-        if !batch?.events().iter().all(|event| out.line(rows::event(event))) {
+        if !batch.map_err(Error::from)?.events().iter().all(|event| out.line(rows::event(event))) {
             break;
         }
     }
     Ok(())
+}
+
+fn first_names(all: &[Bytes]) -> String {
+    let mut names = Vec::from_iter(all.iter().take(NAMED_KEYS).map(|name| escape(name)));
+    names.extend((all.len() > NAMED_KEYS).then(|| format!("and {} more", all.len() - NAMED_KEYS)));
+    format!("[{}]", names.join(", "))
 }
 
 /// Returns whether the lease has existed.
@@ -85,12 +106,20 @@ pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
         out.note("the lease does not exist, or this client may not see it");
         return Ok(false);
     }
-    let mut keys = Vec::from_iter(found.keys.iter().take(NAMED_KEYS).map(|key| escape(key)));
-    keys.extend((found.keys.len() > NAMED_KEYS).then(|| "..".to_owned()));
+    let mut locks = Vec::new();
+    cluster.choose(out)?.admin.query(&StateQuery::Locks, |row| {
+        if let StateRow::Lock(it) = row
+            && it.contender.lease == lease
+        {
+            locks.push(it.name);
+        }
+        ControlFlow::Continue(())
+    })?;
+    let keys = Vec::from_iter(found.keys.iter().filter(|key| !is_reserved(key)).cloned());
+    let (locks, keys) = (first_names(&locks), first_names(&keys));
     out.confirm(format_args!(
-        "end the session {lease} with its locks and claims, and delete its {} keys [{}]",
-        found.keys.len(),
-        keys.join(", ")
+        "end the session {lease} with its claims, release the locks {locks}, and delete the keys \
+         {keys}"
     ))?;
     store.revoke(lease).timeout(cluster.timeout).wait()?;
     Ok(true)
@@ -124,7 +153,10 @@ pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
             true
         })?;
     }
-    if command == "delete" && !ids.is_empty() {
+    if ids.is_empty() {
+        return Ok(false);
+    }
+    if command == "delete" {
         let (count, name) = (ids.len(), escape(name));
         out.confirm(format_args!(
             "delete {count} dead jobs of the queue {name}, with their values"

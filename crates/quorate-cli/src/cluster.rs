@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail, ensure};
 use clap::ArgMatches;
 use quorate::admin::{Admin, NodeSummary};
-use quorate::{Error, Store};
+use quorate::{Error, ErrorKind, Store};
 use quorate_tcp::Tls;
 
 use crate::output::Output;
@@ -87,6 +87,15 @@ impl Cluster {
             silent.extend(answer.as_ref().err().map(|(at, error)| format!("{at}: {error}")));
         });
         let node = self.choose_among(answers)?;
+        if node.summary.store.applied.get() == 0 {
+            let NodeSummary { name, alarms, .. } = &node.summary;
+            let reason = alarms.first().map_or("see `quorate status`", |it| &it.remedy);
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                format!("{name} has no data: {reason}"),
+            )
+            .into());
+        }
         if let Some(age) = node.summary.data_age {
             let (name, age) = (&node.summary.name, age.as_secs());
             out.note(format_args!(

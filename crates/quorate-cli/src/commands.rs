@@ -20,6 +20,16 @@ pub(crate) const INPUT: InputNames = ["path", "wal-dir", "aside"];
 const OTHER_INPUT: InputNames = ["other", "other-wal-dir", "other-aside"];
 
 pub(crate) fn run(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
+    let is_clean = dispatch(name, arguments, out)?;
+    let is_listing = ["keys", "locks", "usage", "queues", "schedules", "shards"].contains(&name);
+    let is_cluster = !matches!(arguments.try_contains_id("path"), Ok(true));
+    if is_listing && is_cluster && !out.has_rows && !out.is_json {
+        out.note("nothing was found among the keys that this client may read");
+    }
+    Ok(is_clean)
+}
+
+fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     let cluster = || Cluster::new(arguments);
     match name {
         "status" if !arguments.contains_id("path") => return members::status(&cluster()?, out),
@@ -70,10 +80,7 @@ fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     let key = || Bytes::from(arguments.get_one::<Vec<u8>>("key").expect("it is required").clone());
     let (query, if_missing) = match name {
         "keys" => (StateQuery::Keys(range(arguments), revision(arguments)), None),
-        "get" => {
-            let missing = "the key does not exist at this revision";
-            (StateQuery::Get(key(), revision(arguments)), Some(missing))
-        }
+        "get" => (StateQuery::Get(key(), revision(arguments)), Some("the key does not exist")),
         "history" => (StateQuery::History(key()), Some("the key has no stored version")),
         "locks" => (StateQuery::Locks, None),
         _ => {
@@ -133,6 +140,12 @@ fn open(
         options = options.aside(*cluster);
     }
     let path = path_of(arguments, path);
+    ensure!(
+        path.try_exists().unwrap_or(true),
+        "{} does not exist: name a directory or a backup, or leave it out to use the cluster \
+         (see --help for ranges of keys)",
+        path.display()
+    );
     // Opening a pipe would block.
     let is_special = path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir());
     ensure!(!is_special, "{} is neither a directory nor a regular file", path.display());

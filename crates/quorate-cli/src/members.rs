@@ -1,15 +1,16 @@
 //! The commands about the nodes of a running cluster.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ArgMatches;
-use quorate::admin::{MemberSummary, NodeSummary};
+use quorate::admin::{Alarm, MemberSummary, NodeSummary};
 use quorate::members::MemberRole;
 
 use crate::cluster::Cluster;
-use crate::output::Output;
+use crate::output::{Field, Output};
 use crate::rows;
 
 /// Describes the best node, and lists all that have answered. Returns whether all is well.
@@ -17,15 +18,36 @@ pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
     let mut answers = Vec::from_iter(cluster.ask_all()?);
     answers.sort_by_key(|answer| answer.as_ref().map_or_else(|it| it.0, |it| it.address));
     let nodes = answers.iter().map(rows::node).collect();
+    let have_answered = answers.iter().all(Result::is_ok);
     // A slow or full disk is an alarm only on its own node.
-    let alarms = answers.iter().flatten().flat_map(|node| {
-        node.summary.alarms.iter().map(|alarm| rows::alarm(&node.summary.name, alarm))
-    });
-    let alarms = Vec::from_iter(alarms);
-    let is_well = alarms.is_empty() && answers.iter().all(Result::is_ok);
+    let mut summaries = Vec::from_iter(answers.iter().flatten().map(|it| it.summary.clone()));
     let node = cluster.choose_among(answers)?;
-    out.record(rows::cluster_status(&node.summary, nodes, alarms));
-    Ok(is_well)
+    // Only the overview has the alarms about jobs.
+    summaries.push(node.admin.overview()?.node);
+    let alarms = merge_alarms(&summaries);
+    let mut row = rows::cluster_status(&node.summary, nodes);
+    let fields = alarms.iter().map(|(alarm, names)| rows::alarm(names, alarm));
+    row.extend(out.is_json.then(|| ("alarms", Field::List(fields.collect()))));
+    out.record(row);
+    for (alarm, names) in if out.is_json { &[][..] } else { &alarms } {
+        out.paragraph(&format!("ALARM on {}: {}", names.join(", "), alarm.problem), &alarm.remedy);
+    }
+    Ok(have_answered && alarms.is_empty())
+}
+
+/// Returns each alarm once, with its nodes. Of two summaries of one node, the later one counts.
+fn merge_alarms(summaries: &[NodeSummary]) -> Vec<(&Alarm, Vec<String>)> {
+    let by_node = BTreeMap::from_iter(summaries.iter().map(|it| ((&it.name, it.id), &it.alarms)));
+    let mut merged: Vec<(&Alarm, Vec<String>)> = Vec::new();
+    for ((name, _), alarms) in by_node {
+        for alarm in alarms {
+            match merged.iter_mut().find(|(other, _)| *other == alarm) {
+                Some((_, names)) => names.push(name.clone()),
+                None => merged.push((alarm, vec![name.clone()])),
+            }
+        }
+    }
+    merged
 }
 
 pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
@@ -33,18 +55,21 @@ pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
         ensure!(path.is_file(), "{} is not a regular file", path.display());
         File::open(path).with_context(|| format!("cannot open {}", path.display()))
     };
-    let backup = arguments.get_one::<PathBuf>("from").map(open).transpose()?;
-    let node = cluster.only_node()?;
-    let (name, result) = (
-        &node.summary.name,
-        match backup {
-            Some(file) => node.admin.found_from(&file, file.metadata()?.len()),
-            None => node.admin.found(),
-        },
-    );
+    let path = arguments.get_one::<PathBuf>("from");
+    let (backup, node) = (path.map(open).transpose()?, cluster.only_node()?);
+    let name = &node.summary.name;
+    let result = match backup {
+        Some(file) => {
+            out.note(format_args!("uploading: once {name} has the file, Ctrl-C does not stop it"));
+            node.admin.found_from(&file, file.metadata()?.len())
+        }
+        None => node.admin.found(),
+    };
     result.map_err(|error| {
         let text = if error.is_unknown() {
             format!("{name} may have founded a cluster: check `quorate status` before a retry")
+        } else if let Some(path) = path.filter(|_| error.is_corrupt()) {
+            format!("{name} did not found a cluster, because {} is damaged", path.display())
         } else {
             format!("{name} did not found a cluster")
         };
@@ -65,8 +90,8 @@ pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Outpu
             node.admin.remove_member(*id)?;
         }
         Some(("set-voters", arguments)) => {
-            let (count, before) =
-                (*arguments.get_one("count").expect("it is required"), summary.target_voters);
+            let count = usize::from(*arguments.get_one::<u8>("count").expect("it is required"));
+            let before = summary.target_voters;
             if count < before {
                 out.confirm(format_args!("reduce the number of voters from {before} to {count}"))?;
             }

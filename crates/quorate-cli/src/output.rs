@@ -77,7 +77,8 @@ impl Field {
 }
 
 pub(crate) struct Output {
-    is_json: bool,
+    pub(crate) is_json: bool,
+    pub(crate) has_rows: bool,
     /// Whether the user has agreed to all destructive changes in advance.
     is_confirmed: bool,
     /// The lines or the rows that are not printed yet, and the widths of their columns.
@@ -96,6 +97,7 @@ impl Output {
         let bar = bar.with_finish(ProgressFinish::AndClear);
         Self {
             is_json,
+            has_rows: false,
             is_confirmed,
             lines: String::new(),
             table: Table::new(),
@@ -126,6 +128,7 @@ impl Output {
 
     /// Adds a row. Returns `false` if the output is closed.
     pub(crate) fn row(&mut self, row: Row) -> bool {
+        self.has_rows = true;
         if self.is_json {
             // JSON itself allows some control characters, which can occur only in its strings.
             for c in Field::Object(row).to_json().to_string().chars() {
@@ -202,6 +205,7 @@ impl Output {
 
     /// Adds the only row of a command. A table has a line for each of its fields.
     pub(crate) fn record(&mut self, row: Row) {
+        self.has_rows = true;
         if self.is_json {
             self.row(row);
         } else {
@@ -214,6 +218,12 @@ impl Output {
         self.flush();
         let text = printable(&text.to_string());
         self.bar.suspend(|| drop(writeln!(io::stderr(), "{text}")));
+    }
+
+    /// Prints a paragraph for people on the standard output, after the rows so far.
+    pub(crate) fn paragraph(&mut self, title: &str, text: &str) {
+        self.flush();
+        self.write(format!("\n{}\n  {}\n", printable(title), printable(text)).as_bytes());
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) {

@@ -59,7 +59,7 @@ fn state(it: &StateStatus) -> Row {
     ]
 }
 
-pub(crate) fn cluster_status(it: &NodeSummary, nodes: Vec<Field>, alarms: Vec<Field>) -> Row {
+pub(crate) fn cluster_status(it: &NodeSummary, nodes: Vec<Field>) -> Row {
     let leader = it.members.iter().find(|member| member.is_leader);
     let mut row = vec![
         ("cluster", text(&it.cluster)),
@@ -72,7 +72,7 @@ pub(crate) fn cluster_status(it: &NodeSummary, nodes: Vec<Field>, alarms: Vec<Fi
         ("quota_bytes", Size(it.quota_bytes)),
     ];
     row.extend(state(&it.store));
-    row.extend([("nodes", List(nodes)), ("alarms", List(alarms))]);
+    row.push(("nodes", List(nodes)));
     row
 }
 
@@ -89,9 +89,9 @@ pub(crate) fn node(answer: &NodeAnswer) -> Field {
     })
 }
 
-pub(crate) fn alarm(node: &str, it: &Alarm) -> Field {
+pub(crate) fn alarm(nodes: &[String], it: &Alarm) -> Field {
     let Alarm { problem, remedy, .. } = it;
-    Object(vec![("node", text(&node)), ("problem", text(problem)), ("remedy", text(remedy))])
+    Object(vec![("nodes", list(nodes, text)), ("problem", text(problem)), ("remedy", text(remedy))])
 }
 
 pub(crate) fn running_member(it: &MemberSummary) -> Row {

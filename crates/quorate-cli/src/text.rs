@@ -25,7 +25,8 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Reverses [`escape`].
 pub(crate) fn parse_key(text: &str) -> Result<Vec<u8>, &'static str> {
-    const INVALID: &str = r"a backslash must begin \\ or \xNN";
+    const INVALID: &str =
+        r"a backslash must begin \\ or \xNN: double it, or pass a value as the standard input";
     let digit = |digit: u8| char::from(digit).to_digit(16).ok_or(INVALID);
     let (mut key, mut rest) = (Vec::new(), text.as_bytes());
     loop {

@@ -38,6 +38,7 @@ fn member() {
     let access = |name: &str| match name {
         "operator" => Some(Access::all().administration()),
         "worker" => Some(Access::all()),
+        "guest" => Some(Access::none()),
         _ => None,
     };
     let tls = tls.for_clients(clients_ca).unwrap();
@@ -59,7 +60,9 @@ impl Deployment {
         let ports = || NAMES.map(|_| format!("127.0.0.1:{}", reserve_port()));
         let (members, clients) = (TestAuthority::new(), TestAuthority::new());
         let (mut processes, member_ports, endpoints) = (ProcessCluster::new(), ports(), ports());
-        ["operator", "worker", "stranger"].iter().for_each(|name| clients.issue(name, 2090));
+        ["operator", "worker", "guest", "stranger"]
+            .iter()
+            .for_each(|name| clients.issue(name, 2090));
         let ca = clients.dir().join("ca.pem").display().to_string();
         let (seeds, tls) = (member_ports.join(","), members.dir().display().to_string());
         for (at, name) in NAMES.into_iter().enumerate() {
@@ -124,6 +127,7 @@ impl Deployment {
 fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
     let mut cluster = Deployment::start();
     cluster.check("status", 1, "searching");
+    cluster.check("get color", 4, "has no data");
     cluster.check("found", 2, "exactly one node");
     cluster.check_as("worker", "found --node a", 3, "administration");
     cluster.check("found --node a", 0, "a has founded");
@@ -160,6 +164,7 @@ fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
 
 fn bad_connections_get_clear_errors(cluster: &Deployment) {
     cluster.check_as("stranger", "status", 3, "refuses the client");
+    cluster.check_as("guest", "watch", 3, "may not read");
     let member_port = &cluster.member_ports[0];
     cluster.check(&format!("status --endpoints {member_port}"), 4, member_port);
     // A server of gRPC, such as etcd, begins with the settings of HTTP/2.
@@ -189,7 +194,7 @@ fn keys_are_written_and_watched(cluster: &Deployment) {
     assert_eq!(cluster.check("get large --raw", 0, "").len(), 900_000);
 
     cluster.check("put old/1 x", 0, "revision");
-    cluster.check("delete --prefix old/", 2, "the 1 keys");
+    cluster.check("delete --prefix old/", 2, "up to 1 keys in the prefix old/");
     cluster.check("delete --prefix old/ --yes --json", 0, r#""deleted":1"#);
     cluster.check("get old/1", 1, "does not exist");
 }
@@ -206,6 +211,8 @@ fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {
         .for_each(|_| jobs.claim(&session).wait().unwrap().reject("no such user").wait().unwrap());
     let _claimed = jobs.claim(&session).wait().unwrap();
     cluster.check("queues --json", 0, r#""claimed":1,"dead":2"#);
+    cluster.check("status", 1, "\"eu/mail\" has dead jobs: 2");
+    cluster.check("queues retry mial --all", 1, "nothing was found");
     cluster.check("queues list mail --scope eu/ --state dead", 0, "no such user");
     cluster.check("queues list mail --scope eu/ --state claimed", 0, "worker");
     cluster.check("queues retry mail --scope eu/ 1", 0, "");
@@ -229,7 +236,7 @@ fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {
     let holder: Value = serde_json::from_str(&cluster.check("locks --json", 0, "")).unwrap();
     assert_eq!([&holder["name"], &holder["client"]], ["report", "worker"]);
     let lease = holder["lease"].as_str().unwrap();
-    cluster.check(&format!("revoke {lease}"), 2, "report");
+    cluster.check(&format!("revoke {lease}"), 2, "the locks [report]");
     cluster.check(&format!("revoke {lease} --yes"), 0, "");
     guard.lost().wait();
 }

@@ -106,7 +106,7 @@ impl PendingRequest {
     }
 }
 
-fn needs_quorum(request: &Request) -> bool {
+pub(super) fn needs_quorum(request: &Request) -> bool {
     match request {
         Request::Lookup(lookup) => matches!(**lookup, Lookup::Lease { .. }),
         _ => request.is_write() || matches!(request, Request::Read | Request::Probe),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::mailbox::PendingRequest;
+use super::mailbox::{PendingRequest, needs_quorum};
 use crate::agent::{SlowCallLog, StageClock, StageTimes, WaitStage};
 use crate::application_code::log_event;
 use crate::backend::{Lookup, Request, Response};
@@ -13,14 +13,16 @@ pub(super) struct SlowRequests {
     pub(super) clock: StageClock,
     threshold: Duration,
     log: SlowCallLog,
+    /// When a quorum has first served a request of this node.
+    served_since: Option<Instant>,
     /// When the last slow request has ended, and its times.
     pub(super) last: Option<(Instant, StageTimes)>,
 }
 
 impl SlowRequests {
     pub(super) fn new(threshold: Duration) -> Self {
-        let (clock, log, last) = Default::default();
-        Self { clock, threshold, log, last }
+        let (clock, log, served_since, last) = Default::default();
+        Self { clock, threshold, log, served_since, last }
     }
 
     /// Logs the slow responses of an iteration, and adds the longest stage to the timeouts of
@@ -43,7 +45,13 @@ impl SlowRequests {
                     Request::Write(_) | Request::OpenLease(_) | Request::KeepAlive(_)
                 )
             {
-                error.append(format_args!("; it has mostly waited for {}", times().longest().0));
+                error.append(format_args!("; it has mostly waited for {}", times().longest()));
+            }
+            if self.served_since.is_none()
+                && needs_quorum(&pending.request)
+                && !matches!(response, Response::Failed(_))
+            {
+                self.served_since = Some(now);
             }
             if SlowCallLog::is_slow(now, self.threshold, &pending.response) {
                 let times = match &pending.request {
@@ -53,6 +61,11 @@ impl SlowRequests {
                     }
                     _ => times(),
                 };
+                // Waiting for the cluster at the start is normal, and the obstacle reports it.
+                let was_starting = self.served_since.is_none_or(|since| received_at < since);
+                if was_starting && times.longest() == WaitStage::Quorum {
+                    continue;
+                }
                 self.last = Some((now, times));
                 if let Some(call) = self.log.record(now, &mut pending.response) {
                     let (cluster, member) = (core.address().cluster, core.name().to_owned());

@@ -210,7 +210,7 @@ fn check_seed(seed: AddressPart<'_>, tls: Option<&Tls>) -> io::Result<()> {
     if seed.is_usable() {
         return Ok(());
     }
-    Err(io::Error::other(format!("the seed {:?} is invalid: use HOST:PORT", seed.location)))
+    Err(io::Error::other(format!("the endpoint {:?} is invalid: use HOST:PORT", seed.location)))
 }
 
 /// Returns the resolver that all clients on a runtime use for `host`.

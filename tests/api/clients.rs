@@ -67,9 +67,15 @@ fn a_write_is_applied_once_and_has_its_response_after_a_failover() {
     assert_eq!((job.id(), job.value()), (&*added.id, &b"a"[..]));
     assert!(lose_response(&cluster, &connector, job.ack()).unwrap().succeeded());
     // The consumer learns of the job before the link fails, and requests it afterwards.
-    let claim = begin(queue.claim(&session));
-    client.txn().then(["b", "c"].map(|job| queue.enqueue(job))).wait().unwrap();
-    client.get("any").wait().unwrap();
+    let (mut claim, mut is_woken) = (queue.claim(&session), false);
+    block_on(std::future::poll_fn(|context| {
+        if std::mem::replace(&mut is_woken, true) {
+            return std::task::Poll::Ready(());
+        }
+        assert!(std::pin::Pin::new(&mut claim).poll(context).is_pending());
+        client.txn().then(["b", "c"].map(|job| queue.enqueue(job))).wait().unwrap();
+        std::task::Poll::Pending
+    }));
     let job = lose_response(&cluster, &connector, claim).unwrap();
     let counts = queue.counts().wait().unwrap();
     assert_eq!((job.value(), counts.claimed, counts.ready), (&b"b"[..], 1, 1));

@@ -145,6 +145,9 @@ fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
         cluster.check_as("worker", line, 3, "\"worker\" may not");
     }
     cluster.check("members remove c", 2, "--yes");
+    let worker = cluster.worker();
+    let session = worker.session(MINUTE * 9).wait().unwrap();
+    let _guard = worker.lock("in both").acquire(&session).wait().unwrap();
     cluster.check("backup saved --node a", 0, "revision");
     assert!(cluster.processes.log("a").contains(r#"client="operator" action="make a backup""#));
     for (command, key) in

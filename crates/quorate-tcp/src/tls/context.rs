@@ -64,9 +64,9 @@ impl TlsContext {
         match trusted.zip(own) {
             Some((trusted, own)) if own.key.cert.iter().any(|it| trusted.covers(it)) => {
                 Err(invalid_data(format!(
-                    "the certificate of the client in {} is trusted by {}: a client must trust only \
-                     the authority of the members, and that authority must sign no clients, or \
-                     they can pose as a member",
+                    "the certificate of the client in {} is trusted by {}: a client must trust \
+                     only the authority of the members, and that authority must sign no clients, \
+                     or they can pose as a member",
                     own.path.display(),
                     trusted.path.display()
                 )))

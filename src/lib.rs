@@ -91,7 +91,7 @@
 //! - Add, replace or remove a member by hand: [`Members::invite`](members::Members::invite),
 //!   [`Members::replace`](members::Members::replace), [`Members::remove`](members::Members::remove)
 //! - Restart members without losing the quorum: [`Members::may_stop`](members::Members::may_stop)
-//! - Find out why a node is not ready: [`Status::obstacle`]
+//! - Find out what is wrong: [`Status::obstacle`], [`Node::monitor`], [`admin`]
 //!
 //! [Operations](guides::operations) has a recipe for each task.
 //!

@@ -52,7 +52,8 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Log events
 ///
 /// A node logs through the crate `tracing`: changes of its state at the level `info`, such as a new
-/// leader, and what needs attention at `warn` and `error`. It never logs single requests.
+/// leader, and what needs attention at `warn` and `error`. Of single requests, it logs only
+/// the [slow](crate::guides::administration#slow-calls) and the administrative ones.
 ///
 /// # Metrics
 ///

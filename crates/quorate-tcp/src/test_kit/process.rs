@@ -67,14 +67,20 @@ impl TestProcess {
     pub fn signal(&self, signal: ProcessSignal) {
         #[cfg(unix)]
         {
-            use rustix::process::{Pid, Signal, kill_process};
+            use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
             let signal = match signal {
                 ProcessSignal::Interrupt => Signal::INT,
                 ProcessSignal::Terminate => Signal::TERM,
                 ProcessSignal::Suspend => Signal::STOP,
                 ProcessSignal::Resume => Signal::CONT,
             };
-            kill_process(Pid::from_child(&self.child), signal).unwrap();
+            let pid = Pid::from_child(&self.child);
+            kill_process(pid, signal).unwrap();
+            // The other threads run on until the one that receives the signal is scheduled.
+            if signal == Signal::STOP {
+                let ended = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+                waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | ended).unwrap();
+            }
         }
         #[cfg(not(unix))]
         panic!("cannot send {signal:?} to {}: this system has no signals", self.name);

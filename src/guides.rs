@@ -1,6 +1,6 @@
 //! Guides: how to run a cluster, what the calls guarantee, and how to use them correctly.
 //!
-//! Start with the [tutorial](crate::guides::tutorial). These modules contain no code.
+//! The [first steps](crate::guides::tutorial) are a tutorial. These modules contain no code.
 #![allow(missing_docs, reason = "only rustdoc reads the pages, so that an edit rebuilds nothing")]
 
 /// Declares a module for each page, and the targets of the links between the pages.

@@ -33,14 +33,29 @@ struct Backoff {
     is_rejected: bool,
     /// Whether the attempt has reached the host at each address, and found no process there.
     is_refused: bool,
+    /// Whether the current attempt has had no pause before it.
+    is_immediate: bool,
 }
 
 impl Backoff {
     fn next_pause(&mut self) -> Duration {
+        self.is_immediate = false;
         let is_rejected = std::mem::take(&mut self.is_rejected);
         let (factor, max) = if is_rejected { (4, MAX_REJECTED_PAUSE) } else { (2, MAX_PAUSE) };
         self.last = (self.last * factor).clamp(MIN_PAUSE, max);
         self.last
+    }
+
+    /// Returns the pause after the loss of a connection that has lasted for `age`.
+    ///
+    /// There is none, because only the next attempt shows a crash. But two copies of a member end
+    /// each other's connections, so every second one of successive short connections has a pause.
+    fn pause_after_loss(&mut self, age: Duration) -> Duration {
+        if age >= MAX_PAUSE * 2 {
+            *self = Self::default();
+        }
+        let was_immediate = std::mem::replace(&mut self.is_immediate, true);
+        if was_immediate { self.next_pause() } else { Duration::ZERO }
     }
 }
 
@@ -62,7 +77,7 @@ impl Outgoing {
         let is_urgent = self.lane == Lane::Urgent;
         loop {
             has_connected.mark_unchanged();
-            let mut was_stable = false;
+            let mut pause = None;
             if let Some(connection) = self.connect(&mut backoff).await {
                 is_lost = false;
                 self.log_connection();
@@ -75,11 +90,9 @@ impl Outgoing {
                 match lost {
                     Ok(()) => return,
                     Err(error) if is_rejection(&error) => self.log_failure(&error),
-                    // Two copies of a member end each other's connections.
-                    Err(_) if began.elapsed() < MAX_PAUSE * 2 => {}
                     // The other member has restarted, or the network has failed. The next
                     // attempt shows whether this is worth an event.
-                    Err(_) => (backoff, was_stable) = (Backoff::default(), true),
+                    Err(_) => pause = Some(backoff.pause_after_loss(began.elapsed())),
                 }
             } else if let Some(at) = ended_at.filter(|_| backoff.is_refused && is_urgent)
                 && !self.known.is_connected()
@@ -91,8 +104,7 @@ impl Outgoing {
                 self.endpoint.inbox.report_unreachable(self.known.peer.id);
             }
             is_lost = true;
-            // After a pause, a crashed member may listen again, and nothing would show its crash.
-            let pause = if was_stable { Duration::ZERO } else { backoff.next_pause() };
+            let pause = pause.unwrap_or_else(|| backoff.next_pause());
             tokio::select! {
                 biased;
                 // The member has started. The reply to its first envelope must not be discarded.
@@ -281,6 +293,25 @@ mod tests {
             assert_eq!(backoff.next_pause().as_millis(), pause);
         }
         assert_eq!(backoff.next_pause(), MAX_PAUSE);
+    }
+
+    #[test]
+    fn the_first_attempt_after_a_loss_is_immediate_however_long_the_member_was_missing() {
+        for (failures, age) in (0..10).flat_map(|it| [(it, MIN_PAUSE), (it, MAX_PAUSE * 2)]) {
+            let mut backoff = Backoff::default();
+            (0..failures).for_each(|_| _ = backoff.next_pause());
+            assert_eq!(backoff.pause_after_loss(age), Duration::ZERO, "{failures}, {age:?}");
+        }
+    }
+
+    #[test]
+    fn the_pauses_grow_until_a_connection_lasts() {
+        let mut backoff = Backoff::default();
+        for pause in [0, 10, 0, 20, 0, 40, 0] {
+            assert_eq!(backoff.pause_after_loss(MIN_PAUSE).as_millis(), pause);
+        }
+        assert_eq!(backoff.pause_after_loss(MAX_PAUSE * 2), Duration::ZERO);
+        assert_eq!(backoff.next_pause(), MIN_PAUSE);
     }
 
     #[tokio::test(start_paused = true)]

@@ -155,6 +155,15 @@ impl JobCalls {
         Ok(paths)
     }
 
+    /// Checks a run in which all disks were intact.
+    pub fn check_no_value_lost(jobs: &ReferenceJobs) -> CheckOutcome {
+        let is_lost = |claim: &ClaimHistory| claim.ending() == Some(ClaimEnding::ValueLost);
+        match jobs.histories().find(|(_, job)| job.claims.iter().any(is_lost)) {
+            Some((_, job)) => Err(format!("job invariant 6: the value of {job:?} counts as lost")),
+            None => Ok(()),
+        }
+    }
+
     /// Checks the ending of a claim, and the writes of its consumer.
     fn check_claim(&self, model: &Model, job: &JobHistory, claim: &ClaimHistory) -> CheckOutcome {
         let (calls, ending) = (self.deliveries.get(&claim.token), claim.ending());

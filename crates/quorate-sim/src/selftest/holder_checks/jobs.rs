@@ -52,6 +52,9 @@ impl HolderChecks {
 
     /// Runs the checks of jobs that need the complete log.
     pub(super) fn check_end_of_jobs(&self) {
+        if !self.cluster.shared.world.lock().nodes.iter().any(|node| node.may_fail_reads) {
+            self.check_jobs(|_, replay| JobCalls::check_no_value_lost(&replay.jobs));
+        }
         let paths = self.check_jobs(|calls, replay| calls.check_end(&replay.jobs, &replay.model));
         paths.into_iter().for_each(|path| self.cluster.record_rare_path(path));
     }

@@ -194,6 +194,11 @@ impl LeaseAgent {
         }
     }
 
+    /// Finds out whether the tied leases still exist, after the cluster may have seen a crash.
+    pub fn renew_tied(&mut self, now: Instant) {
+        self.managed.renew_tied(now);
+    }
+
     // ---- regular work
 
     /// Checks the managed leases that are due, and makes all waiting writes for leases.

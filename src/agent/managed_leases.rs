@@ -164,6 +164,15 @@ impl ManagedLeases {
         }
     }
 
+    /// Makes the renewals of the tied leases due, unless they are in flight.
+    pub fn renew_tied(&mut self, now: Instant) {
+        let is_waiting = |lease: &ManagedLease, due| lease.is_tied && due < lease.deadline();
+        let waiting = self.leases.iter().filter(|(_, (lease, due))| is_waiting(lease, *due));
+        for key in waiting.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.reschedule(key, now);
+        }
+    }
+
     /// Ends the lease of one holder, because the replicated state does not contain it.
     pub fn end(&mut self, id: LeaseId, number: u64, now: Instant) -> Option<Arc<ManagedLease>> {
         self.remove(id, number).inspect(|lease| lease.end(now))

@@ -388,7 +388,7 @@ impl ClientState {
         self.upkeep_at = self.upkeep_at.min(cx.now.after(limits.election_timeout / 2));
         self.connection.on_welcome(cx);
         self.balancer.on_welcome(cx);
-        self.writes.on_new_link();
+        self.writes.on_new_link(cx.now);
         self.lookups.on_new_link();
         self.watchers.on_new_link();
     }

@@ -125,7 +125,8 @@ impl ClientWrites {
         self.leases.maintain(cx, &mut self.pending);
     }
 
-    pub(super) fn on_new_link(&mut self) {
+    pub(super) fn on_new_link(&mut self, now: Instant) {
+        self.leases.renew_tied(now);
         self.pending.rewind();
         if self.origin == OriginState::Requested {
             self.origin = OriginState::Missing(Instant::default());

@@ -159,6 +159,20 @@ fn a_closed_connection_ends_the_session_of_a_client_after_the_grace() {
     assert!(it.exists(&plain, &it.leader) && it.exists(&of_other, &it.leader));
 }
 
+/// LSE-31. The next regular renewal would be after a third of the TTL.
+#[test]
+fn a_client_that_returns_too_late_learns_at_once_that_its_session_has_ended() {
+    for is_leader in [false, true] {
+        let it = Scenario::with_default_timers();
+        let store = it.client("worker", if is_leader { &it.leader } else { &it.others[0] });
+        let (plain, tied) = (it.wait(store.session(LONG_TTL)).unwrap(), it.tied_session(&store));
+        it.cluster.reset_connection("worker").unwrap();
+        it.cluster.pause_client("worker", ELECTION).unwrap();
+        it.run(ELECTION * 3 / 2);
+        assert!(tied.is_lost() && !plain.is_lost());
+    }
+}
+
 /// LSE-31
 #[test]
 fn a_client_that_stalls_before_its_crash_loses_its_session_after_the_grace() {

@@ -94,6 +94,9 @@ impl<'a> SnapshotHandler<'a> {
         let Self { cx, snapshots, disk, machine, .. } = self;
         let (mvcc, was_full) = (machine.mvcc(), disk.is_full());
         disk.set_needed(cx, if is_own { snapshots.next_bytes(mvcc) } else { 0 }, snapshots.index());
+        if let Some(free_bytes) = disk.free_bytes {
+            snapshots.retry_if_room(cx, free_bytes);
+        }
         if is_own {
             snapshots.check_space(cx, mvcc, disk.space);
         }

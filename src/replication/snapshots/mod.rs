@@ -86,6 +86,8 @@ pub struct Snapshots {
     pub retry_at: Instant,
     /// The delay between the last failed snapshot and the next one.
     retry_delay: Duration,
+    /// The free space of the disk just before the last or the next attempt to store a snapshot.
+    free_bytes: u64,
     /// Why the last snapshot could not be stored. The next stored snapshot clears it.
     pub failure: Option<String>,
     /// The number of the last outgoing transfer.
@@ -126,6 +128,7 @@ impl Snapshots {
             log_bytes: 0,
             retry_at: Instant::default(),
             retry_delay: Duration::ZERO,
+            free_bytes: 0,
             failure: None,
             last_transfer: u64::from(boot.count) << 40,
             last_request: u64::from(boot.count) << 31,
@@ -297,6 +300,21 @@ impl Snapshots {
         let election = cx.settings.election;
         self.retry_delay = (self.retry_delay * 2).clamp(election, election * MAX_RETRY_DELAY);
         self.retry_at = cx.now.after(self.retry_delay);
+    }
+
+    /// Ends the delay after a failure if someone has made room. Runs at least once per tick.
+    ///
+    /// A failed attempt frees its own files, so only more room than before it counts.
+    pub fn retry_if_room(&mut self, cx: &Context, free_bytes: u64) {
+        if self.writing.is_some() || self.incoming.is_some() {
+            return;
+        }
+        if free_bytes.saturating_sub(self.free_bytes) > cx.settings.disk_margin_bytes / 4 {
+            self.retry_at = self.retry_at.min(cx.now);
+        }
+        if self.retry_at <= cx.now.after(cx.settings.heartbeat) {
+            self.free_bytes = free_bytes;
+        }
     }
 }
 

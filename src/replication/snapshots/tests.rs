@@ -113,3 +113,25 @@ fn a_sender_of_many_offers_cannot_fill_the_queue_to_the_disk() {
     snapshots.on_staged(&mut cx, &StateMachine::new(Genesis::default()), 0, 0);
     assert!(offer(&mut snapshots, &mut cx, 7) && !offer(&mut snapshots, &mut cx, 8));
 }
+
+/// DUR-23. Each attempt fills the disk, and frees its files after the failure.
+#[test]
+fn only_room_from_elsewhere_ends_the_delay_after_a_failed_snapshot() {
+    for failures in 1..8 {
+        let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
+        let free_bytes = cx.settings.disk_margin_bytes;
+        // Something else fills the disk before the first attempt.
+        snapshots.retry_if_room(&cx, 100 * free_bytes);
+        for failure in 0..failures {
+            cx.now = cx.now.max(snapshots.retry_at);
+            snapshots.retry_if_room(&cx, free_bytes);
+            assert!(offer(&mut snapshots, &mut cx, 1));
+            snapshots.retry_if_room(&cx, 0);
+            snapshots.on_failed(&cx, Some(1), "the disk is full".to_owned());
+            [0, free_bytes].into_iter().for_each(|bytes| snapshots.retry_if_room(&cx, bytes));
+            assert!(snapshots.is_busy(&cx), "after failure {failure}");
+        }
+        snapshots.retry_if_room(&cx, 2 * free_bytes);
+        assert!(!snapshots.is_busy(&cx) && offer(&mut snapshots, &mut cx, 1));
+    }
+}

@@ -119,7 +119,8 @@ fn a_sender_of_many_offers_cannot_fill_the_queue_to_the_disk() {
 fn only_room_from_elsewhere_ends_the_delay_after_a_failed_snapshot() {
     for failures in 1..8 {
         let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
-        let free_bytes = cx.settings.disk_margin_bytes;
+        let free_bytes = 1 << 20;
+        cx.settings.disk_margin_bytes = free_bytes;
         // Something else fills the disk before the first attempt.
         snapshots.retry_if_room(&cx, 100 * free_bytes);
         for failure in 0..failures {

@@ -326,7 +326,8 @@ struct RunnerRetries {
 impl RunnerRetries {
     /// Waits before the next attempt, or fails if the error cannot pass.
     async fn pause(&mut self, store: &Store, error: Error, ran_for: Duration) -> Result<()> {
-        if !error.is_transient() && !error.is_compacted() {
+        // A member that returns can repair a damaged value.
+        if !error.is_transient() && !error.is_compacted() && !error.is_corrupt() {
             return Err(error);
         }
         if self.log.allows(store.now()) {

@@ -349,6 +349,19 @@ fn a_runner_outlasts_outages_also_at_its_start() {
 
 /// SCH-10
 #[test]
+fn a_runner_waits_for_the_repair_of_a_damaged_value() {
+    let bench = ScheduleBench::new();
+    bench.node.set_response(FakeResponse::Fail(ErrorKind::Corrupt));
+    let mut runner = bench.start([bench.hourly("a")]);
+    bench.run_at(10 * HOUR, &mut runner);
+    bench.node.set_response(FakeResponse::Normal);
+    bench.run_at(10 * HOUR, &mut runner);
+    bench.run_at(11 * HOUR, &mut runner);
+    assert_eq!(bench.jobs(), ids("a", [11]));
+}
+
+/// SCH-10
+#[test]
 fn a_full_queue_and_bad_records_hold_up_no_other_schedule() {
     let bench = ScheduleBench::new();
     bench.store.put(record_key("garbage").unwrap(), "\x02 of a newer release").wait().unwrap();

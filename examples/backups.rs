@@ -25,7 +25,8 @@ const KEPT: usize = 3;
 type Fallible = Result<(), Box<dyn Error + Send + Sync>>;
 
 async fn back_up(node: &Node, dir: &Path, interval: Duration) -> Fallible {
-    let (store, jobs) = (node.store(), node.store().queue("backups"));
+    let store = node.store();
+    let jobs = node.store().queue("backups");
     let schedule = store.schedules().run([Schedule::every("backup", interval, jobs.enqueue(""))]);
     let worker = jobs.work(async |job| {
         // Tokens rise, also after a restore, so the names are in the order of the backups.
@@ -41,11 +42,13 @@ async fn back_up(node: &Node, dir: &Path, interval: Duration) -> Fallible {
 
 #[tokio::main]
 async fn main() -> Fallible {
-    let (data, backups) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let data = tempfile::tempdir()?;
+    let backups = tempfile::tempdir()?;
     let config = Config::new("a", data.path()).found_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
     let five_are_done = async {
-        let (store, mut changes) = (node.store(), node.store().watch(..).start()?);
+        let store = node.store();
+        let mut changes = node.store().watch(..).start()?;
         while store.schedules().get("backup").await?.is_none_or(|it| it.runs < 5)
             || !store.queue("backups").counts().await?.is_empty()
         {

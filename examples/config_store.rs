@@ -83,15 +83,16 @@ fn main() -> Result<(), BoxError> {
     let config = Config::new("solo", dir.path().join("solo")).found_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
     let root = node.store().scoped("config/");
-    let (billing, search) = (service(&root, "billing"), service(&root, "search"));
+    let billing = service(&root, "billing");
+    let search = service(&root, "search");
     let first = Settings { host: "db-1".into(), workers: 4 };
     let created = billing.put("db", &first).wait()?.header.revision;
     search.put("db", &first).wait()?;
 
     // Two administrators have read the same settings. Only the first one can replace them.
     let seen = current(&billing)?;
-    let (more, fewer) =
-        (Settings { workers: 8, ..first.clone() }, Settings { workers: 2, ..first.clone() });
+    let more = Settings { workers: 8, ..first.clone() };
+    let fewer = Settings { workers: 2, ..first.clone() };
     assert!(replace(&billing, &seen, &more)?.is_ok());
     assert_eq!(replace(&billing, &seen, &fewer)?, Err(more));
     println!("the settings that one administrator wrote were not overwritten");

@@ -76,7 +76,8 @@ fn main() -> Result<(), BoxError> {
     running().try_for_each(|(_, node)| node.wait_ready(Duration::from_secs(60)).wait())?;
     let mut schedulers = Vec::new();
     for (name, node) in running() {
-        let (store, sender) = (node.store(), sender.clone());
+        let store = node.store();
+        let sender = sender.clone();
         schedulers.push(thread::spawn(move || {
             let work = async |leadership| run_jobs(&store, &leadership, name, &sender);
             let done = store.election("scheduler").lead(name, work).ttl(TTL).wait();

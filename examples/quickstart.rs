@@ -47,7 +47,8 @@ fn main() -> Result<(), BoxError> {
         .map_err(|error| format!("cannot read {}: {error}: pass a directory", dir.display()))?;
     println!("importing {} files under {} into three members", files.len(), dir.display());
 
-    let (network, data) = (LocalNetwork::new(), tempfile::tempdir()?);
+    let network = LocalNetwork::new();
+    let data = tempfile::tempdir()?;
     let open = |name| {
         let config =
             Config::new(name, data.path().join(name)).seeds(NAMES).found_if_all_empty(true);
@@ -101,11 +102,15 @@ fn read_files(dir: &Path) -> std::io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
 /// Imports the files with concurrent callers. Drops the leader halfway, and returns its index.
 fn import(files: &BTreeMap<Vec<u8>, Vec<u8>>, nodes: &mut Vec<Node>) -> Result<usize, BoxError> {
     let stores: Vec<Store> = nodes.iter().map(Node::store).collect();
-    let (all, next) = (files.iter().collect::<Vec<_>>(), AtomicUsize::new(0));
+    let all = files.iter().collect::<Vec<_>>();
+    let next = AtomicUsize::new(0);
     thread::scope(|scope| {
         let (sender, results) = channel();
         for caller in 0..CALLERS {
-            let (all, next, stores, sender) = (&all, &next, &stores, sender.clone());
+            let all = &all;
+            let next = &next;
+            let stores = &stores;
+            let sender = sender.clone();
             scope.spawn(move || {
                 while let Some((key, value)) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
                     if sender.send(put(stores, caller, key, value)).is_err() {

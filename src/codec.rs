@@ -209,7 +209,10 @@ pub fn read_conf(reader: &mut ByteReader) -> Result<ConfState, Malformed> {
         let count = reader.count(8, "member list")?;
         (0..count).map(|_| Ok(NodeId::new(reader.u64("member id")?))).collect()
     };
-    let (voters, learners, voters_outgoing, learners_next) = (list()?, list()?, list()?, list()?);
+    let voters = list()?;
+    let learners = list()?;
+    let voters_outgoing = list()?;
+    let learners_next = list()?;
     let auto_leave = bool::decode_from(reader, "auto leave")?;
     Ok(ConfState { voters, learners, voters_outgoing, learners_next, auto_leave })
 }
@@ -575,7 +578,8 @@ mod tests {
     #[test]
     fn the_writer_determines_the_format() {
         let value = (Index::new(300), (true, vec![Bytes::from("k")]));
-        let (mut compact, mut fixed) = (BytesMut::new(), BytesMut::new());
+        let mut compact = BytesMut::new();
+        let mut fixed = BytesMut::new();
         value.encode_to(&mut compact);
         value.encode_to(&mut FixedWidthWriter(&mut fixed));
         assert_eq!(compact[..], [0xac, 2, 1, 1, 1, b'k']);

@@ -53,7 +53,8 @@ impl SendWindow {
         let age = now.since(self.since);
         if age >= election_timeout / 4 {
             let previous = if age < election_timeout / 2 { self.sent[0] } else { 0 };
-            (self.sent, self.since) = ([0, previous], now);
+            self.sent = [0, previous];
+            self.since = now;
         }
     }
 }
@@ -65,7 +66,8 @@ mod tests {
     #[test]
     fn only_prompt_deliveries_enlarge_the_window() {
         for (round_trip_millis, expected) in [(1, [20, 40, 80, 99]), (600, [10; 4])] {
-            let (mut window, mut now) = (SendWindow::new(10, 99), Instant::default());
+            let mut window = SendWindow::new(10, 99);
+            let mut now = Instant::default();
             let sizes = [(); 4].map(|()| {
                 let amount = window.room();
                 window.on_sent(amount);

@@ -68,7 +68,8 @@ fn wait_for_limit(cluster: &LocalCluster) {
     loop {
         let nodes = cluster.running().into_iter().map(|member| cluster.node(member).unwrap());
         let statuses: Vec<Status> = nodes.map(|node| node.status()).collect();
-        let (used, limit) = (used_bytes(), statuses.iter().map(limit).sum::<u64>());
+        let used = used_bytes();
+        let limit = statuses.iter().map(limit).sum::<u64>();
         if used <= limit
             && statuses.iter().all(|status| status.store.collected == status.store.compacted)
         {
@@ -170,7 +171,8 @@ fn verify_holds_no_values_and_a_replay_changes_the_members() {
     cluster.stop(0).wait().unwrap();
     cluster.crash(added).wait().unwrap();
 
-    let (before, peak) = (used_bytes(), Arc::new(AtomicU64::new(0)));
+    let before = used_bytes();
+    let peak = Arc::new(AtomicU64::new(0));
     let sampled = Arc::clone(&peak);
     let options = InspectOptions::new().progress(move |_| {
         sampled.fetch_max(used_bytes(), Ordering::Relaxed);

@@ -32,7 +32,8 @@ pub(crate) fn run(criterion: &mut Criterion) {
 
 fn new_machine() -> StateMachine {
     let members = vec![Member { id: MEMBER, ..Member::default() }];
-    let (cluster, metadata) = (ClusterId::new(1), log_start());
+    let cluster = ClusterId::new(1);
+    let metadata = log_start();
     StateMachine::new(Genesis { cluster, members, metadata, ..Genesis::default() })
 }
 
@@ -40,7 +41,8 @@ fn new_machine() -> StateMachine {
 fn put_entry(sequence: u64, keys: u64) -> Entry {
     let put = PutCommand::new(Bytes::from(key(sequence % keys)), Bytes::from_static(&VALUE));
     let mut data = Command::Put(put).encode();
-    let (incarnation, boot) = (Incarnation::new(1), BootId::new(1));
+    let incarnation = Incarnation::new(1);
+    let boot = BootId::new(1);
     set_origin(
         &mut data,
         &Origin { node: MEMBER, incarnation, boot, sequence, watermark: sequence },

@@ -142,7 +142,8 @@ fn count(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc>
     });
     group.sample_size(10).bench_function("map", |bench| {
         let map = map.borrow();
-        let (start, end) = (Bytes::from_static(b"dir3/"), Bytes::from_static(b"dir30"));
+        let start = Bytes::from_static(b"dir3/");
+        let end = Bytes::from_static(b"dir30");
         bench.iter(|| map.keys.range(start.clone()..end.clone()).count());
     });
 }

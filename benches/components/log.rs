@@ -23,7 +23,8 @@ pub(crate) fn run(criterion: &mut Criterion) {
         // Not the system's folder for temporary files, which may be in memory.
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let mut storage = open(dir.path());
-        let (mut index, term) = (storage.metadata.index, storage.metadata.term);
+        let mut index = storage.metadata.index;
+        let term = storage.metadata.term;
         group.throughput(Throughput::Elements(batch));
         group.bench_function(batch.to_string(), |bench| {
             bench.iter(|| {
@@ -44,7 +45,8 @@ pub(crate) fn run(criterion: &mut Criterion) {
 }
 
 fn open(dir: &Path) -> OpenedStorage {
-    let (data_dir, wal_dir) = (dir.to_owned(), dir.join("wal"));
+    let data_dir = dir.to_owned();
+    let wal_dir = dir.join("wal");
     let options = StorageOptions { data_dir, wal_dir, segment_bytes: 16 << 20, max_snapshots: 2 };
     let metadata = log_start();
     let bootstrap = Bootstrap {

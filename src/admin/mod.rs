@@ -84,7 +84,8 @@ impl Monitor {
     /// Pins the state for a caller with the access of `store`.
     fn view(&self, store: &Store) -> Result<StateView> {
         let mut view = self.node.with_state(|core| StateView::new(core.machine()))??;
-        (view.readable, view.max_bytes) = (store.scope().readable(), MAX_RESULT_BYTES);
+        view.readable = store.scope().readable();
+        view.max_bytes = MAX_RESULT_BYTES;
         Ok(view)
     }
 }

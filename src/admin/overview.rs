@@ -137,7 +137,8 @@ impl ScanLimits {
 /// Returns the overview of the keys that `store` may read.
 pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Result<Overview> {
     let mut node = NodeSummary::new(monitor)?;
-    let (view, now) = (monitor.view(store)?, monitor.node.lease_clock()?);
+    let view = monitor.view(store)?;
+    let now = monitor.node.lease_clock()?;
     let (items, queues, omitted) = Default::default();
     let mut scan = KeyScan { view: &view, now, limits, items, queues, omitted };
     let unscoped = KeyRange::prefix(RESERVED_MARKER);
@@ -231,7 +232,8 @@ impl KeyScan<'_> {
             && chunk[0].key().starts_with(directory);
         let may_skip = self.limits.keys < self.limits.skips_below && !directory.is_empty();
         if is_large && may_skip && last < &reserved[..] {
-            let (key, directory) = (show(last), show(directory));
+            let key = show(last);
+            let directory = show(directory);
             self.omitted.push(format!("the scopes in {directory} after {key}"));
             return Ok(Some(reserved.into()));
         }
@@ -310,7 +312,8 @@ fn group_locks(entries: &[LockEntry]) -> Vec<LockSummary> {
 }
 
 fn schedules_and_shards(kvs: &[KeyValue]) -> (Vec<ScheduleSummary>, Vec<ShardsSummary>) {
-    let (mut schedules, mut sets) = (Vec::new(), BTreeMap::<String, ShardsSummary>::new());
+    let mut schedules = Vec::new();
+    let mut sets = BTreeMap::<String, ShardsSummary>::new();
     let number = |digits: &[u8]| str::from_utf8(digits).ok()?.parse::<u64>().ok();
     for (kv, key) in kvs.iter().filter_map(|kv| Some((kv, ReservedKey::parse(kv.key())?))) {
         let name = text(&[key.scope, &key.name].concat());

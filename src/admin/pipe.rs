@@ -66,7 +66,8 @@ pub(super) struct PipeLink {
 pub(super) fn pipe(stream: LinkStream, side: PipeSide, max_frame_bytes: usize) -> (Pipe, PipeLink) {
     let (waker, received_at, must_ping, is_finished, failure) = Default::default();
     let state = PipeState { stream, waker, received_at, must_ping, is_finished, failure };
-    let (state, clock) = (Arc::new(Mutex::new(state)), NodeClock::start());
+    let state = Arc::new(Mutex::new(state));
+    let clock = NodeClock::start();
     let (signal, changed) = channel::bounded(1);
     let thread = Pipe { state: Arc::clone(&state), changed, clock, side };
     (thread, PipeLink { state, changed: signal, clock, side, max_frame_bytes, work: None })
@@ -95,19 +96,22 @@ impl Pipe {
         let started_at = self.clock.now();
         let mut ping_at = started_at.after(PING_INTERVAL);
         loop {
-            let (mut state, now) = (self.state.lock(), self.clock.now());
+            let mut state = self.state.lock();
+            let now = self.clock.now();
             let result = attempt(&mut state);
             let (since, limit) = match self.side {
                 PipeSide::Administrator(limit) => {
                     if now >= ping_at {
-                        (state.must_ping, ping_at) = (true, now.after(PING_INTERVAL));
+                        state.must_ping = true;
+                        ping_at = now.after(PING_INTERVAL);
                     }
                     (started_at.max(state.received_at), limit)
                 }
                 PipeSide::Node(limit) => (started_at, limit),
             };
             let has_output = result.is_some() || state.must_ping;
-            let (waker, failure) = (state.waker.take_if(|_| has_output), state.failure.clone());
+            let waker = state.waker.take_if(|_| has_output);
+            let failure = state.failure.clone();
             drop(state);
             waker.into_iter().for_each(Waker::wake);
             match (result, failure) {

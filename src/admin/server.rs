@@ -86,7 +86,8 @@ impl AdminCall {
 
     /// Returns the last reply.
     fn run(&self, request: AdminRequest) -> Result<AdminReply> {
-        let (node, store) = (&self.monitor.node, self.monitor.node.store());
+        let node = &self.monitor.node;
+        let store = self.monitor.node.store();
         if request.needs_administration() {
             let action = request.to_string();
             self.restricted.scope().check_administration(&action)?;

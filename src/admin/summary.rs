@@ -96,7 +96,8 @@ impl Alarm {
 impl NodeSummary {
     /// Waits briefly for a quorum, and describes the node.
     pub(super) fn new(monitor: &Monitor) -> Result<Self> {
-        let (node, handle) = (&monitor.node, monitor.node.store());
+        let node = &monitor.node;
+        let handle = monitor.node.store();
         let timeout = handle.limits().election_timeout;
         let read = crate::api::Call::new(&handle, async |it| it.submit::<()>(Request::Probe).await);
         let data_age = read.timeout(timeout / 2).wait().is_err().then(|| node.unconfirmed_for());
@@ -126,7 +127,8 @@ impl NodeSummary {
                           runs, and read its log";
             Some(Alarm::new(problem, remedy))
         }));
-        let (count, wanted) = (members.len(), list.target_voters);
+        let count = members.len();
+        let wanted = list.target_voters;
         alarms.extend((status.is_ready && count < wanted).then(|| {
             let remedy = "start more replicas, or run `quorate members set-voters`";
             Alarm::new(format!("the cluster has {count} members for {wanted} voters"), remedy)
@@ -175,8 +177,8 @@ fn own_alarms(status: &Status, is_explained: bool) -> Vec<Alarm> {
     let mut add = |is_raised: bool, problem: &str, remedy: &str| {
         alarms.extend(is_raised.then(|| Alarm::new(problem, remedy)));
     };
-    let (halted, is_nearly_full) =
-        (status.halted.as_deref(), store.live_bytes >= store.quota_bytes / 4 * 3);
+    let halted = status.halted.as_deref();
+    let is_nearly_full = store.live_bytes >= store.quota_bytes / 4 * 3;
     add(halted.is_some(), halted.unwrap_or_default(), "remove the cause, and restart the process");
     add(
         !is_explained && status.is_ready,
@@ -223,6 +225,7 @@ fn slow_call_alarm(monitor: &Monitor) -> Option<Alarm> {
         WaitStage::Quorum => "check the network, and the disks and processes of the other members",
         WaitStage::Apply => "look for large transactions and deletions, and for a lack of cores",
     };
-    let (age, total) = (age.as_secs(), stages.total().as_millis());
+    let age = age.as_secs();
+    let total = stages.total().as_millis();
     Some(Alarm::new(format!("{age} s ago, a call took {total} ms, mostly for {stage}"), remedy))
 }

@@ -155,7 +155,8 @@ impl LeaseAgent {
             return cx
                 .respond(request_id, Response::Failed(Error::new(ErrorKind::Overloaded, text)));
         }
-        let (payload, opening) = (std::mem::take(&mut opening.payload), Box::new(opening));
+        let payload = std::mem::take(&mut opening.payload);
+        let opening = Box::new(opening);
         let write = LeaseWrite::Opening { caller: request_id, requested_at: cx.now(), opening };
         if let Err(error) = writes.push(cx, WriteOwner::Lease(write), payload, deadline) {
             self.managed.free_slot();

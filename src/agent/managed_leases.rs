@@ -66,7 +66,8 @@ pub enum DueLease {
 
 impl ManagedLeases {
     pub fn new(batch_interval: Duration) -> Self {
-        let (leases, due) = (BTreeMap::new(), BTreeSet::new());
+        let leases = BTreeMap::new();
+        let due = BTreeSet::new();
         Self { batch_interval, leases, due, last_number: 0, reserved: 0 }
     }
 
@@ -97,7 +98,8 @@ impl ManagedLeases {
         releases: &Arc<LeaseReleases>,
     ) -> Arc<ManagedLease> {
         self.last_number += 1;
-        let (number, ttl) = (self.last_number, Duration::from_millis(lease.ttl));
+        let number = self.last_number;
+        let ttl = Duration::from_millis(lease.ttl);
         let key = ManagedLeaseId { lease: id, grant_index: lease.granted_at, number };
         let deadline = deadline(requested_at, ttl);
         let mut managed = ManagedLease::new(key, lease.scope, ttl, deadline, releases);
@@ -128,7 +130,8 @@ impl ManagedLeases {
         if lease.has_ended(now) {
             return self.remove(id, number).map(DueLease::Lost);
         }
-        let (managed_id, deadline) = (lease.id(), lease.deadline());
+        let managed_id = lease.id();
+        let deadline = lease.deadline();
         if lease.is_stalled(now) {
             // The lease is not revoked, because its holder may rely on the deadline.
             let check_at = now.after(lease.ttl() / STALL_CHECKS_PER_TTL).min(deadline);

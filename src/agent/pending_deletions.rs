@@ -56,7 +56,8 @@ pub struct PendingDeletions {
 
 impl PendingDeletions {
     pub fn new(releases: &Arc<LeaseReleases>) -> Self {
-        let (known, waiting) = (BTreeSet::new(), BTreeSet::new());
+        let known = BTreeSet::new();
+        let waiting = BTreeSet::new();
         Self { releases: Arc::clone(releases), known, waiting, proposed_bytes: 0 }
     }
 

@@ -123,7 +123,8 @@ impl SlowCallLog {
             return None;
         }
         self.next_at = now.after(WARNING_INTERVAL);
-        let (span, duration) = (sender.span.take().map(|it| *it), now.since(sender.started_at));
+        let span = sender.span.take().map(|it| *it);
+        let duration = now.since(sender.started_at);
         Some(SlowCall { span, duration, suppressed: std::mem::take(&mut self.suppressed) })
     }
 }

@@ -38,12 +38,14 @@ impl AgentContext for AgentTestContext {
     }
 
     fn agent_settings(&self) -> AgentSettings {
-        let (retry_interval, stall_timeout) = (Duration::from_secs(1), Duration::from_secs(5));
+        let retry_interval = Duration::from_secs(1);
+        let stall_timeout = Duration::from_secs(5);
         AgentSettings { retry_interval, stall_timeout, max_request_bytes: 64 << 10 }
     }
 
     fn origin(&self, sequence: u64, watermark: u64) -> Origin {
-        let (incarnation, boot) = (Incarnation::new(1), BootId::new(1));
+        let incarnation = Incarnation::new(1);
+        let boot = BootId::new(1);
         Origin { node: self.node, incarnation, boot, sequence, watermark }
     }
 

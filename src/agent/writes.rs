@@ -157,7 +157,8 @@ impl PendingWrites {
         }
         let deadline = deadline.min(cx.now().after(MAX_WAIT));
         cx.add_deadline(deadline);
-        let (sequence, watermark) = (self.next_sequence(), self.base);
+        let sequence = self.next_sequence();
+        let watermark = self.base;
         set_header(&mut payload, cx.format(), &cx.origin(sequence, watermark));
         self.window.push_back(Some(PendingWrite {
             owner,
@@ -199,7 +200,8 @@ impl PendingWrites {
         max_bytes: usize,
         mut may_send: impl FnMut(usize, &PendingWrite) -> bool,
     ) -> Vec<Bytes> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         let Some(route) = cx.route() else { return batch };
         self.last_batch.clear();
         while let Some(slot) = self.window.get_mut(self.next_unsent) {

@@ -76,7 +76,8 @@ impl Access {
     /// Returns an access to no keys.
     pub fn none() -> Self {
         let (readable, writable, conditions) = Default::default();
-        let (has_maintenance, has_administration) = (false, false);
+        let has_maintenance = false;
+        let has_administration = false;
         Self { readable, writable, has_maintenance, has_administration, conditions, client: None }
     }
 

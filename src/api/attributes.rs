@@ -73,7 +73,8 @@ impl Attributes {
 
     /// Writes an attribute. The revision of the store does not change.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Call<()> {
-        let (key, value) = (key.into_bytes(), value.into_bytes());
+        let key = key.into_bytes();
+        let value = value.into_bytes();
         Call::new(&self.store, async move |context| {
             set(&context, vec![(key, Some(value))]).await.map(drop)
         })

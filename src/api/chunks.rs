@@ -148,7 +148,8 @@ impl ChunksQuery {
 
     fn stream(&self, store: &Store, revision: Revision, state: ChunksState) -> RangeChunks {
         let query = ChunkQuery { at: Some(revision), ..self.first.clone() };
-        let (store, max_keys) = (store.clone(), self.max_keys);
+        let store = store.clone();
+        let max_keys = self.max_keys;
         RangeChunks { store, revision, query, max_keys, pin: None, state }
     }
 }
@@ -381,7 +382,8 @@ impl NextChunk<'_> {
     pub fn wait(mut self) -> Option<Result<Vec<KeyValue>>> {
         let store = self.chunks.store.clone();
         store.block_on(None, |context| Pin::new(&mut self).poll(context)).unwrap_or_else(|| {
-            (self.chunks.state, self.chunks.pin) = (ChunksState::Ended, None);
+            self.chunks.state = ChunksState::Ended;
+            self.chunks.pin = None;
             Some(Err(store.shutdown_error()))
         })
     }

@@ -79,8 +79,8 @@ impl Store {
     pub(crate) fn write_in_background(&self, command: Command) {
         let request = Request::Write(command.encode());
         let (submission, receiver) = Submission::new(request, self.limits().request_timeout);
-        let (backend, pending) =
-            (Arc::clone(self.backend()), PendingDeletion { command, key_exists: true });
+        let backend = Arc::clone(self.backend());
+        let pending = PendingDeletion { command, key_exists: true };
         if backend.submit(submission, SubmitMode::Async).is_err() {
             return backend.lease_releases().delete_later(pending);
         }

@@ -124,7 +124,8 @@ impl Store {
     /// Starts a watcher and reads its range. Returns `None` if that needs the network or the disk.
     pub(super) fn list_now(&self, watch: &Watch) -> Result<Option<(Watcher, RangePage)>> {
         let Some(local) = self.backend().local() else { return Ok(None) };
-        let (reader, watcher) = (local.reader()?, watch.start()?);
+        let reader = local.reader()?;
+        let watcher = watch.start()?;
         let mut page = reader.query(&watcher.list_query())?;
         let is_whole = matches!(reader.fill_cached(page.revision, &mut page), Ok(None));
         Ok(is_whole.then_some((watcher, page)))

@@ -44,7 +44,8 @@ pub(crate) async fn run_fenced<T>(
     store: &Store,
     steps: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let (mut steps, mut fence) = (pin!(steps), store.scope().fence().map(|it| (it, it.lost())));
+    let mut steps = pin!(steps);
+    let mut fence = store.scope().fence().map(|it| (it, it.lost()));
     poll_fn(|context| {
         if let Some((fence, lost)) = &mut fence
             && Pin::new(lost).poll(context).is_ready()
@@ -110,7 +111,8 @@ impl Fence {
         create_revision: Revision,
     ) -> Result<Self> {
         check_fence_count(store.scope().fences().count() + 1)?;
-        let (full_key, lease) = (store.scope().full_key(key.clone())?, session_ref.lease());
+        let full_key = store.scope().full_key(key.clone())?;
+        let lease = session_ref.lease();
         let identity = KeyIdentity { key: full_key, create_revision, lease };
         Ok(Self {
             store: store.clone(),
@@ -189,7 +191,8 @@ impl Fence {
             return error;
         }
         if let Some((job, _)) = JobKey::parse(&self.key) {
-            let (id, token) = (job.id.escape_ascii(), self.token());
+            let id = job.id.escape_ascii();
+            let token = self.token();
             return self.session_ref.lost_error(format!(
                 "the claim of job \"{id}\" with token {token} has ended: the job is finished or \
                  cancelled, its time limit has passed, or its session has ended"

@@ -184,7 +184,8 @@ impl Method for PutMethod {
             return context.write(&Command::Put(put));
         }
         let ttl = self.ttl.map(|ttl| effective_ttl(ttl, context.store.limits().min_ttl));
-        let (ttl, scope) = (ttl.transpose()?.unwrap_or(0), context.store.scope().lease_scope());
+        let ttl = ttl.transpose()?.unwrap_or(0);
+        let scope = context.store.scope().lease_scope();
         let extended = ExtendedPutCommand { ttl, scope, if_absent: self.if_absent, put };
         extended.check()?;
         context.write(&Command::ExtendedPut(Box::new(extended)))
@@ -345,8 +346,8 @@ pub(crate) fn encode_relayed(
     command: &Command,
     mut sent: Restriction,
 ) -> Result<BytesMut> {
-    let (access, limits) =
-        (store.scope().access().expect("a client is restricted"), store.limits());
+    let access = store.scope().access().expect("a client is restricted");
+    let limits = store.limits();
     access.check_command(command)?;
     if !sent.attributes.is_empty() {
         access.check_maintenance("read attributes")?;

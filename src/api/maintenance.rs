@@ -121,7 +121,8 @@ impl Method for CompactMethod {
 /// ```no_run
 /// # async fn example(here: quorate::Store, there: quorate::Store) -> quorate::Result<()> {
 /// let revision = here.get("color").await?.header.revision;
-/// let (one, other) = (here.hash().at(revision).await?, there.hash().at(revision).await?);
+/// let one = here.hash().at(revision).await?;
+/// let other = there.hash().at(revision).await?;
 /// if one.compacted == other.compacted {
 ///     assert_eq!(one.hash, other.hash);
 /// }
@@ -171,12 +172,14 @@ impl Method for HashMethod {
             }
             _ => return Err(unexpected_response()),
         };
-        let (header, at) = (Header::new(store, history.revision()), self.at);
+        let header = Header::new(store, history.revision());
+        let at = self.at;
         Ok(Steps::of(async move {
             let mut progress = history.start_hash(at)?;
             loop {
                 if let Some(hash) = progress.step(STEP_KEYS) {
-                    let (revision, compacted) = (hash.revision, hash.compacted);
+                    let revision = hash.revision;
+                    let compacted = hash.compacted;
                     return Ok(HashResponse { header, hash: hash.value, revision, compacted });
                 }
                 yield_now().await;

@@ -107,7 +107,8 @@ impl Members {
     /// until the invitation expires. At most two members can join at the same time: the call
     /// for a third one fails with [`is_overloaded`](Error::is_overloaded).
     pub fn invite(&self, name: impl Into<String>, address: impl Into<String>) -> Call<NodeId> {
-        let (name, address) = (name.into(), address.into());
+        let name = name.into();
+        let address = address.into();
         self.add(InviteCommand { name, address, ..InviteCommand::default() })
     }
 
@@ -118,7 +119,9 @@ impl Members {
         name: impl Into<String>,
         address: impl Into<String>,
     ) -> Call<NodeId> {
-        let (name, address, stays_learner) = (name.into(), address.into(), true);
+        let name = name.into();
+        let address = address.into();
+        let stays_learner = true;
         self.add(InviteCommand { name, address, stays_learner, ..InviteCommand::default() })
     }
 
@@ -137,7 +140,9 @@ impl Members {
         name: impl Into<String>,
         address: impl Into<String>,
     ) -> Call<NodeId> {
-        let (name, address, replaces) = (name.into(), address.into(), Some(old));
+        let name = name.into();
+        let address = address.into();
+        let replaces = Some(old);
         self.add(InviteCommand { name, address, replaces, ..InviteCommand::default() })
     }
 
@@ -204,7 +209,8 @@ impl Members {
     ///
     /// ```no_run
     /// # async fn example(node: quorate::Node, id: quorate::NodeId) -> quorate::Result<()> {
-    /// let (old, both) = ("10.0.0.1:7000", "10.0.0.1:7000,10.0.0.9:7000");
+    /// let old = "10.0.0.1:7000";
+    /// let both = "10.0.0.1:7000,10.0.0.9:7000";
     /// assert!(node.members().compare_and_set_address(id, old, both).await?);
     /// # Ok(())
     /// # }
@@ -215,7 +221,8 @@ impl Members {
         old: impl Into<String>,
         new: impl Into<String>,
     ) -> Call<bool> {
-        let (old, new) = (old.into(), new.into());
+        let old = old.into();
+        let new = new.into();
         Call::new(&self.store, async move |context| {
             check_argument("the old address", &old, MAX_ADDRESS_BYTES)?;
             check_argument("the address", &new, MAX_ADDRESS_BYTES)?;

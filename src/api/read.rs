@@ -315,7 +315,8 @@ impl RangeRead {
 }
 
 pub(super) fn range_response(store: &Store, revision: Revision, page: RangePage) -> RangeResponse {
-    let (header, kvs) = (Header::new(store, revision), store.scope().strip_kvs(page.kvs));
+    let header = Header::new(store, revision);
+    let kvs = store.scope().strip_kvs(page.kvs);
     RangeResponse { header, kvs, more: page.more, count: page.count }
 }
 

@@ -59,7 +59,8 @@ where
     if let Some((output, missing)) = step(&mut read, query, reader)? {
         return Ok(store.finish_read(output, missing, deadline, convert));
     }
-    let (store, query) = (store.clone(), query.clone());
+    let store = store.clone();
+    let query = query.clone();
     Ok(Steps::of(async move {
         loop {
             yield_now().await;

@@ -147,7 +147,9 @@ impl Method for OpenMethod {
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let store = context.store;
         self.deadline = store.now().after(context.effective_timeout());
-        let (adopted, is_tied, scope) = (self.adopted, self.is_tied, store.scope().lease_scope());
+        let adopted = self.adopted;
+        let is_tied = self.is_tied;
+        let scope = store.scope().lease_scope();
         let command = match adopted {
             Some(_) if is_tied => {
                 return Err(Error::invalid("end_on_crash needs a new lease, not an adopted one"));
@@ -419,7 +421,8 @@ impl SessionRef {
 
     /// Returns the time until the session ends without a renewal.
     fn remaining(&self) -> Duration {
-        let (lease, now) = (&self.managed_lease, self.store.now());
+        let lease = &self.managed_lease;
+        let now = self.store.now();
         if lease.has_ended(now) { Duration::ZERO } else { lease.deadline().since(now) }
     }
 
@@ -437,7 +440,8 @@ impl SessionRef {
 
     /// Runs `steps` until they complete. Fails with `is_lost` if the session ends first.
     pub(crate) async fn run<T>(&self, steps: impl Future<Output = Result<T>>) -> Result<T> {
-        let (mut steps, mut waker) = (pin!(steps), WakerSlot::new(&self.managed_lease.wakers));
+        let mut steps = pin!(steps);
+        let mut waker = WakerSlot::new(&self.managed_lease.wakers);
         poll_fn(|context| {
             // Set the waker first. Otherwise the session could end unnoticed after the check.
             waker.set(context.waker());

@@ -279,7 +279,8 @@ fn decode<T, C: Codec<T>>(kv: KeyValue) -> Result<Typed<T>> {
 }
 
 fn decode_kv<T, C: Codec<T>>(kv: &KeyValue) -> Result<T> {
-    let (key, revision) = (kv.key().escape_ascii(), kv.mod_revision());
+    let key = kv.key().escape_ascii();
+    let revision = kv.mod_revision();
     decode_value::<T, C>(kv.value(), format_args!("the value of \"{key}\" at revision {revision}"))
 }
 

@@ -17,7 +17,8 @@ const SETTINGS: AutopilotSettings = AutopilotSettings {
 ///
 /// `V` is a voter, and `S` a standby that has just caught up.
 fn parse_member(id: NodeId, words: &str) -> (Member, (NodeId, MemberObservation)) {
-    let (incarnation, formats) = (Some(Incarnation::new(1)), Some(FormatRange::SUPPORTED));
+    let incarnation = Some(Incarnation::new(1));
+    let formats = Some(FormatRange::SUPPORTED);
     let mut member = Member { id, incarnation, formats, learner: true, ..Member::default() };
     let silence = Some(Duration::ZERO);
     let mut observed = MemberObservation { silence, ..MemberObservation::default() };
@@ -45,7 +46,8 @@ fn parse_member(id: NodeId, words: &str) -> (Member, (NodeId, MemberObservation)
             "unmeasured" => observed.is_unmeasured = true,
             "failures" => observed.failures = number.try_into().unwrap(),
             "silent" => {
-                (observed.silence, observed.current_for) = (None, None);
+                observed.silence = None;
+                observed.current_for = None;
                 observed.absence = span;
             }
             other => panic!("unknown word {other}"),

@@ -71,7 +71,8 @@ impl<'a> VotePlanner<'a> {
     }
 
     fn shrink(&self) -> Option<VoteMove> {
-        let (mut kept, mut demoted) = (self.voters.clone(), Vec::new());
+        let mut kept = self.voters.clone();
+        let mut demoted = Vec::new();
         while kept.len() > self.policy.members.target_voters().max(1) {
             let voter = self.least_useful(&kept)?;
             kept.retain(|it| it.id != voter.id);
@@ -86,7 +87,8 @@ impl<'a> VotePlanner<'a> {
     }
 
     fn additional_voters(&self) -> Vec<&'a Member> {
-        let (target, mut promoted) = (self.policy.members.target_voters(), Vec::new());
+        let target = self.policy.members.target_voters();
+        let mut promoted = Vec::new();
         while self.voters.len() + promoted.len() < target
             && let Some(learner) = self.best_candidate(&promoted, |it| self.is_reliable(it))
         {

@@ -196,7 +196,8 @@ impl Submission {
     pub fn new(request: Request, timeout: Duration) -> (Self, oneshot::Receiver<Result<Response>>) {
         let (sender, receiver) = oneshot::channel();
         let span = request.is_timed().then(tracing::Span::current).filter(|span| !span.is_none());
-        let (span, started_at) = (span.map(Box::new), Instant::from_nanos(u64::MAX));
+        let span = span.map(Box::new);
+        let started_at = Instant::from_nanos(u64::MAX);
         let response = ResponseSender { sender, span, started_at };
         (Self { request, timeout, share: None, response }, receiver)
     }

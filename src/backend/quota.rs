@@ -49,7 +49,8 @@ pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<
     if added == 0 {
         return Ok(());
     }
-    let (quota, with_history) = (limits.quota_bytes, limits.quota_includes_history);
+    let quota = limits.quota_bytes;
+    let with_history = limits.quota_includes_history;
     let bytes = used_bytes(limits, reader);
     let fits = |reserve: u64| (bytes as u64 + added as u64) < quota.saturating_add(reserve);
     if fits(0)

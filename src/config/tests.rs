@@ -308,7 +308,8 @@ fn derived_values_depend_on_the_settings() {
 /// MEM-42.
 #[test]
 fn the_default_number_of_voters_depends_on_the_seeds() {
-    let (alone, with_seeds) = (Config::new("n1", "data"), valid_config());
+    let alone = Config::new("n1", "data");
+    let with_seeds = valid_config();
     assert_eq!((alone.effective_voters(), with_seeds.effective_voters()), (1, 3));
     assert_eq!(alone.voters(5).effective_voters(), 5);
     assert_eq!(with_seeds.voters(1).effective_voters(), 1);

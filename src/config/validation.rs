@@ -21,7 +21,8 @@ impl Config {
         let reason = " (5 times heartbeat_interval)";
         check_min("election_timeout", self.election_timeout, min_election, reason)?;
         if !self.state_check_interval.is_zero() {
-            let (interval, reason) = (self.state_check_interval, " (election_timeout), or zero");
+            let interval = self.state_check_interval;
+            let reason = " (election_timeout), or zero";
             check_min("state_check_interval", interval, self.election_timeout, reason)?;
         }
         let request = self.max_request_bytes as u64;
@@ -65,7 +66,8 @@ impl Config {
             return Err(Error::config("data_dir is empty: it must name a directory"));
         }
         let Some(wal_dir) = &self.wal_dir else { return Ok(()) };
-        let (dir, data_dir) = (normalize(wal_dir), normalize(&self.data_dir));
+        let dir = normalize(wal_dir);
+        let data_dir = normalize(&self.data_dir);
         let problem = if wal_dir.as_os_str().is_empty() {
             return Err(Error::config("wal_dir is empty: it must name a directory"));
         } else if dir == data_dir {

@@ -84,7 +84,9 @@ impl Group {
         name: &str,
         value: V,
     ) -> RoleLoop<impl Future<Output = Result<()>> + use<V>> {
-        let (group, name, value) = (self.clone(), name.to_owned(), value.into_bytes());
+        let group = self.clone();
+        let name = name.to_owned();
+        let value = value.into_bytes();
         keep_role(&self.store, "group", &self.name, (), move |tenure| {
             group.clone().join_once(name.clone(), value.clone(), tenure)
         })

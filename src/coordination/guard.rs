@@ -59,7 +59,8 @@ impl LockGuard {
         key: Bytes,
         revision: Revision,
     ) -> Result<Self> {
-        let (lease, age) = (session_ref.lease(), KeyAge::CreatedAt(revision));
+        let lease = session_ref.lease();
+        let age = KeyAge::CreatedAt(revision);
         WaitQueueEntry::new(store, session_ref, key.clone(), revision)
             .map(Self::new)
             .inspect_err(|_| KeyDeletion::new(store, key, lease, age).run_in_background())
@@ -192,7 +193,8 @@ impl LockGuard {
 
     /// Waits until the holder [should finish](Self::is_stopping).
     pub fn stopping(&self) -> Notice {
-        let (stop, lost) = (self.stop.clone().unwrap_or_default(), self.lost());
+        let stop = self.stop.clone().unwrap_or_default();
+        let lost = self.lost();
         Notice::new(&self.store, async move { run_unless(stop.raised(), lost).await.unwrap_or(()) })
     }
 

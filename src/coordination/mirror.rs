@@ -36,7 +36,8 @@ impl DirectoryMirror {
 
     fn replace(&mut self, revision: Revision, kvs: &[KeyValue]) {
         self.kvs = kvs.iter().map(|kv| (kv.key().to_vec(), kv.detached())).collect();
-        (self.revision, self.is_changed) = (revision, true);
+        self.revision = revision;
+        self.is_changed = true;
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&KeyValue> {
@@ -84,7 +85,8 @@ impl Pull for DirectoryMirror {
                             0 => self.kvs.remove(kv.key()),
                             _ => self.kvs.insert(kv.key().to_vec(), kv.detached()),
                         };
-                        (self.revision, self.is_changed) = (event.revision(), true);
+                        self.revision = event.revision();
+                        self.is_changed = true;
                     }
                 }
                 PullResult::End(WatchEnd::Compacted(_)) => {

@@ -70,9 +70,11 @@ fn no_dropped_acquisition_leaves_a_key_or_a_lease() {
     for (name, call) in ACQUISITIONS {
         for (steps, is_held) in (0..MAX_STEPS).flat_map(|steps| [(steps, false), (steps, true)]) {
             let (node, store) = responding_node();
-            let (session, other) = (open_session(&store), open_session(&store));
-            let (lock, rw_lock, permits) =
-                (store.lock("l"), store.rw_lock("rw"), store.semaphore("s", 1));
+            let session = open_session(&store);
+            let other = open_session(&store);
+            let lock = store.lock("l");
+            let rw_lock = store.rw_lock("rw");
+            let permits = store.semaphore("s", 1);
             let held = [lock.acquire(&other), rw_lock.write(&other), permits.acquire(&other)];
             let _leader = is_held.then(|| store.election("l").campaign(&other, "").wait().unwrap());
             let _guards = is_held.then(|| held.map(|call| call.wait().unwrap()));
@@ -148,7 +150,8 @@ fn a_dropped_hold_does_not_release_a_barrier_that_another_call_has_found() {
 fn two_dropped_calls_of_one_lease_leave_the_queue() {
     for steps in 1..MAX_STEPS {
         let (node, store) = responding_node();
-        let (session, other) = (open_session(&store), open_session(&store));
+        let session = open_session(&store);
+        let other = open_session(&store);
         let _guard = store.lock("l").acquire(&other).wait().unwrap();
         let mut earlier = store.lock("l").acquire_with_lease(session.lease());
         assert!(poll_once(&mut earlier).is_none());
@@ -168,7 +171,8 @@ fn no_dropped_claim_costs_an_attempt_or_changes_the_position_of_a_job() {
     for (number, claim) in claims.iter().enumerate() {
         for steps in 0..MAX_STEPS {
             let (node, store) = responding_node();
-            let (session, queue) = (open_session(&store), store.queue("q"));
+            let session = open_session(&store);
+            let queue = store.queue("q");
             store.txn().then([queue.enqueue("a"), queue.enqueue("b")]).wait().unwrap();
             // A job that was received and then dropped has failed, and waits for its backoff.
             let has_failed = drop_after(&node, steps, claim(&store, &session));

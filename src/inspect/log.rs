@@ -58,7 +58,8 @@ impl Inspector {
     ) -> Result<Vec<Damage>> {
         let dirs = self.files.directories("only a data directory has a log")?;
         self.meter.begin(Some(2 * dirs.sizes()?.log));
-        let (mut damage, mut flow) = (Vec::new(), ControlFlow::Continue(()));
+        let mut damage = Vec::new();
+        let mut flow = ControlFlow::Continue(());
         let mut found = |it: Damage| damage.push(it);
         let mut sink = DamageSink { vfs: &dirs.vfs, found: &mut found };
         let snapshots = dirs.snapshot_files()?;
@@ -91,7 +92,9 @@ impl LogEntry {
                 Err(error) => (None, None, format!("undecodable command: {error}")),
             },
         };
-        let (index, term, data_bytes) = (entry.index, entry.term, entry.data.len() as u64);
+        let index = entry.index;
+        let term = entry.term;
+        let data_bytes = entry.data.len() as u64;
         Self { index, term, is_committed, member, client, data_bytes, description }
     }
 }

@@ -99,7 +99,8 @@ impl InspectOptions {
         let path = absolute(path.as_ref())?;
         let meter =
             Arc::new(ProgressMeter { report: self.progress.clone(), now: Mutex::default() });
-        let (inner, counted) = (self.vfs.clone(), Arc::clone(&meter));
+        let inner = self.vfs.clone();
+        let counted = Arc::clone(&meter);
         let inner = inner.unwrap_or_else(|| Arc::new(Disk::new()));
         let vfs = ReadOnlyVfs::new(inner, Arc::new(move |bytes| counted.add(bytes)));
         let files = match vfs.list(&path) {

@@ -34,7 +34,8 @@ pub(super) fn read_entries(
             if entry.kind == EntryKind::ConfChange {
                 base.conf = conf_after(id, &base.conf, entry.data.clone());
             }
-            (base.index, base.term) = (entry.index, entry.term);
+            base.index = entry.index;
+            base.term = entry.term;
         }
         visit(entry, &base.conf, is_committed);
     };
@@ -57,7 +58,8 @@ pub(super) fn replay(
     let mut recovery = restore_newest_snapshot(dirs, runs, sink)?;
     // Only the values of the snapshot stay on disk.
     recovery.value_budget = u64::MAX;
-    let (mut committed, mut lost_value) = (recovery.machine.applied().0, None);
+    let mut committed = recovery.machine.applied().0;
+    let mut lost_value = None;
     for run in runs {
         let (index, term) = recovery.machine.applied();
         if !run.continues(LogPosition { index, term }) {
@@ -97,7 +99,8 @@ fn restore_newest_snapshot(
     runs: &[LogRun],
     sink: &mut DamageSink<'_>,
 ) -> Result<StateRecovery> {
-    let (cluster, history) = (dirs.cluster, dirs.snapshots.history());
+    let cluster = dirs.cluster;
+    let history = dirs.snapshots.history();
     let mut recovery = StateRecovery::new(cluster, MachineLimits::default(), 0, history, 0);
     for (key, path) in dirs.snapshot_files()? {
         match dirs.snapshots.restore(Some(key), &mut recovery) {

@@ -64,7 +64,8 @@ impl StoredState {
         }
         let history = snapshot.history();
         let live: Vec<Record> = history.records().filter(|it| self.is_live(it)).cloned().collect();
-        let (mut kept, mut lost_keys) = (Vec::new(), Vec::new());
+        let mut kept = Vec::new();
+        let mut lost_keys = Vec::new();
         for (record, whole) in live.iter().zip(self.view.with_values(live.clone())) {
             match whole {
                 Ok(_) => kept.push(record),
@@ -75,7 +76,8 @@ impl StoredState {
             }
         }
         let compacted = Some(snapshot.revision());
-        let (head, keys) = (SnapshotHeader { compacted, ..snapshot_head(&snapshot) }, kept.len());
+        let head = SnapshotHeader { compacted, ..snapshot_head(&snapshot) };
+        let keys = kept.len();
         let sections = snapshot.compacted_sections(history.whole(kept.into_iter()))?;
         let backup = Backup::stream_sections(writer, &head, keys, sections)?;
         Ok(Rescue { backup, lost_keys, is_history_lost: true })

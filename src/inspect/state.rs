@@ -196,7 +196,8 @@ impl StoredState {
                 match (left.next_if(|_| order.is_le()), right.next_if(|_| order.is_ge())) {
                     (Some(left), Some(right)) if left == right => {}
                     (Some(left), Some(right)) => {
-                        let (left, right) = (StoredKey::new(&left), StoredKey::new(&right));
+                        let left = StoredKey::new(&left);
+                        let right = StoredKey::new(&right);
                         return Some(KeyDifference::Changed(left, right));
                     }
                     (Some(left), None) => {

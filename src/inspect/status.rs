@@ -148,7 +148,8 @@ impl Inspector {
             )));
         }
         let status = StoredStatus { state: Some(StateStatus::new(&machine)), ..status };
-        let (files, meter) = (self.files.clone(), Arc::clone(&self.meter));
+        let files = self.files.clone();
+        let meter = Arc::clone(&self.meter);
         let mut view = StateView::new(&machine)?;
         if let InspectedFiles::Backup(vfs, path) = &files {
             view.backup = Some((Arc::clone(vfs), path.clone()));
@@ -177,10 +178,13 @@ impl Inspector {
 
     fn load_directory(&self, dirs: &StoppedDirs) -> Result<LoadedState> {
         self.meter.begin(None);
-        let (vfs, sizes, mut damage) = (self.files.vfs(), dirs.sizes()?, Vec::new());
+        let vfs = self.files.vfs();
+        let sizes = dirs.sizes()?;
+        let mut damage = Vec::new();
         let runs = dirs.log_runs(&mut DamageSink { vfs, found: &mut |it| damage.push(it) })?;
         let mut gap = damage.first().cloned();
-        let (last, marks) = (runs.last(), &dirs.marks);
+        let last = runs.last();
+        let marks = &dirs.marks;
         let hard_state = last.map(LogRun::hard_state).unwrap_or_default();
         let last_index = last.map(LogRun::last).unwrap_or_default();
         let mut directory = DirectoryStatus {
@@ -216,7 +220,8 @@ impl Inspector {
             }
             Err(error) => sink.report(&dirs.data_dir, error).map(|()| None)?,
         };
-        let (cluster, file_bytes) = (dirs.cluster, sizes.log + sizes.snapshots + sizes.history);
+        let cluster = dirs.cluster;
+        let file_bytes = sizes.log + sizes.snapshots + sizes.history;
         let directory = Some(directory);
         Ok((machine, StoredStatus { cluster, file_bytes, directory, state: None, damage }, gap))
     }

@@ -87,9 +87,11 @@ pub(crate) struct StateView {
 impl StateView {
     /// Pins a state whose changes are all published.
     pub(crate) fn new(machine: &StateMachine) -> Result<Self> {
-        let (reader, history) = (machine.reader(), machine.mvcc().pin_history());
+        let reader = machine.reader();
+        let history = machine.mvcc().pin_history();
         let member_names = machine.members().iter().map(|it| (it.id, it.name.clone())).collect();
-        let (pin, readable) = (reader.pin(None)?, RangeSet::of(&KeyRange::all()));
+        let pin = reader.pin(None)?;
+        let readable = RangeSet::of(&KeyRange::all());
         Ok(Self {
             reader,
             pin,
@@ -142,7 +144,8 @@ impl StateView {
     ) -> Result<impl Iterator<Item = Result<KeyValue>> + use<>> {
         range.check()?;
         let mut pin = Some(if at.is_some() { self.reader.pin(at)? } else { self.pin.clone() });
-        let (mut chunk, mut last) = (Vec::new().into_iter(), None::<KeyValue>);
+        let mut chunk = Vec::new().into_iter();
+        let mut last = None::<KeyValue>;
         Ok(std::iter::from_fn(move || {
             if chunk.len() == 0 {
                 match pin.as_ref()?.chunk(&range, last.as_ref().map(KeyValue::key), CHUNK_KEYS) {
@@ -170,7 +173,8 @@ impl StateView {
     }
 
     pub(super) fn locks(&self, clients_of: ClientsOfLeases<'_>) -> Result<Vec<LockEntry>> {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for range in self.readable.ranges() {
             for kv in self.live(range, None)?.filter(|kv| kv.as_ref().map_or(true, is_contender)) {
                 let kv = kv?;
@@ -229,7 +233,8 @@ impl StateView {
         for kv in self.live(range.clone(), None)? {
             let kv = kv?;
             let usage = by_prefix.get_mut(&kv.key()[..prefix_len(kv.key())]);
-            let (usage, size) = (usage.expect("the history has it"), kv.record().size() as u64);
+            let usage = usage.expect("the history has it");
+            let size = kv.record().size() as u64;
             usage.keys += 1;
             usage.live_bytes += size;
             usage.history_bytes -= size;
@@ -257,7 +262,8 @@ impl StateView {
         &self,
         records: Vec<Record>,
     ) -> impl Iterator<Item = Result<Record>> + use<> {
-        let (backup, mut in_backup) = (self.backup.clone(), None);
+        let backup = self.backup.clone();
+        let mut in_backup = None;
         // A running node can have evicted further values since it was pinned.
         let files = [self.history.files().cloned(), self.reader.files()];
         let mut read = move |stub: &Record| -> Result<Option<Record>> {
@@ -281,7 +287,8 @@ impl StateView {
             }
             let missing = || Error::corrupt("the files do not have it");
             read(&record).and_then(|whole| whole.ok_or_else(missing)).map_err(|cause| {
-                let (key, revision) = (record.key().escape_ascii(), record.main());
+                let key = record.key().escape_ascii();
+                let revision = record.main();
                 let text = format!("cannot read the value of \"{key}\" at revision {revision}");
                 Error::new(cause.kind(), text).because(cause)
             })

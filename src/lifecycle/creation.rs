@@ -86,7 +86,8 @@ impl Creation {
     }
 
     pub(super) fn on_no_room(&mut self, cx: &Context, reason: String) {
-        (self.due_at, self.failure) = (Some(cx.now.after(cx.settings.election)), Some(reason));
+        self.due_at = Some(cx.now.after(cx.settings.election));
+        self.failure = Some(reason);
     }
 
     /// Fails the call of `found`, and returns to the search. Without a call, the node halts.
@@ -105,11 +106,13 @@ impl Creation {
         CreatedMember { machine, snapshot }: CreatedMember,
     ) -> Result<Stage> {
         let MemberPlan { identity, ref genesis, .. } = self.member.plan;
-        let (incarnation, mut address) = (identity.incarnation, node.cx.peers.address);
+        let incarnation = identity.incarnation;
+        let mut address = node.cx.peers.address;
         // Until the snapshot arrives, readers keep the old state of the same cluster.
         if genesis.cluster != address.cluster {
             node.change_cluster(machine)?;
-            (address.cluster, address.format) = (genesis.cluster, genesis.format);
+            address.cluster = genesis.cluster;
+            address.format = genesis.format;
         }
         let address = EnvelopeAddress { node: identity.node, incarnation, ..address };
         let peers = Peers::of_new_member(address, self.member.view.clone());
@@ -132,7 +135,8 @@ impl Creation {
     fn report(&self, cx: &Context, healing: &mut Healing) {
         let NewMember { plan, view, .. } = &self.member;
         let UnusedDirectory { cause, old_files } = &self.directory;
-        let (id, is_founder) = (plan.identity.node, !plan.genesis.members.is_empty());
+        let id = plan.identity.node;
+        let is_founder = !plan.genesis.members.is_empty();
         let replaces = view.get(id).is_some_and(|own| own.has_predecessor);
         let reason = (replaces || *cause != SearchCause::Empty).then(|| cause.to_string());
         healing.count += u64::from(reason.is_some());

@@ -25,7 +25,8 @@ pub(super) fn answer(
     from: &Contact,
     probe: &Probe,
 ) -> (Answer, Option<MemberChange>) {
-    let (mut sender, autopilot) = (node.own_report(), node.cx.settings.autopilot);
+    let mut sender = node.own_report();
+    let autopilot = node.cx.settings.autopilot;
     // Without the autopilot, a stranger must not learn what identifies a member.
     sender.member = sender.member.filter(|_| autopilot);
     let is_for_this =
@@ -43,7 +44,8 @@ pub(super) fn answer(
     let shorten = |reason: &String| reason.chars().take(MAX_REASON_BYTES / 4).collect();
     let refusal = decision.as_ref().err().map(shorten);
     let proofs = if view.is_none() { proofs(node, &probe.sender) } else { Vec::new() };
-    let (nonce, target) = (probe.nonce, probe.target.clone());
+    let nonce = probe.nonce;
+    let target = probe.target.clone();
     (Answer { nonce, target, sender, view, refusal, proofs }, decision.ok().flatten())
 }
 
@@ -52,7 +54,8 @@ pub(super) fn answer(
 /// Its hellos may reach no current member, and the replies may go to the newer copy.
 fn proofs(node: &NodeView<'_>, report: &NodeReport) -> Vec<u64> {
     let Some((id, (_, boot))) = report.member else { return Vec::new() };
-    let (members, secrets) = (node.members, node.cx.peers.view.secrets.iter());
+    let members = node.members;
+    let secrets = node.cx.peers.view.secrets.iter();
     if members.is_removed(id) {
         return secrets.map(|secret| removal_proof(*secret, id, members.may_return(id))).collect();
     }
@@ -129,7 +132,8 @@ fn change_for(
     from: &Contact,
     join: JoinRequest,
 ) -> Result<MemberChange, String> {
-    let (Contact { name, address }, members) = (from.clone(), node.members);
+    let Contact { name, address } = from.clone();
+    let members = node.members;
     let is_reserved = |it: &&Member| {
         it.incarnation.is_none() && it.address == address && (it.name.is_empty() || it.name == name)
     };

@@ -94,7 +94,8 @@ impl NodeCore {
         let RecoveredNode { identity, cluster, mut machine, log, directory, seed } = recovered;
         let ReplicaSettings { max_changes, max_origins, formats, max_message_bytes, .. } = settings;
         machine.set_limits(MachineLimits { max_changes, max_origins, formats });
-        let (NodeIdentity { node, incarnation, .. }, format) = (identity, formats.oldest());
+        let NodeIdentity { node, incarnation, .. } = identity;
+        let format = formats.oldest();
         let address = EnvelopeAddress { format, cluster, node, incarnation, max_message_bytes };
         let peers = Peers::new(address, ClusterView::default());
         let healed_at = directory.has_healed.then_some(now);
@@ -226,7 +227,8 @@ impl NodeCore {
             return;
         }
         self.node.cx.obstacle = obstacle(&self.view());
-        let (now, node) = (self.node.cx.now, &mut self.node);
+        let now = self.node.cx.now;
+        let node = &mut self.node;
         node.cx.due = DueWork::All;
         for (owner, response) in node.writes.expire(&mut node.cx) {
             match &mut self.stage {
@@ -380,7 +382,8 @@ impl NodeCore {
 
     /// Returns what the next entry waits for, and so all pending writes.
     pub fn wait_stage(&self) -> WaitStage {
-        let (machine, replica) = (&self.node.machine, self.stage.replica());
+        let machine = &self.node.machine;
+        let replica = self.stage.replica();
         if self.has_unapplied() || machine.unfinished_since().is_some() {
             WaitStage::Apply
         } else if replica.is_some_and(|it| it.consensus.is_syncing(machine.applied().0.next())) {

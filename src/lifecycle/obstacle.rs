@@ -105,7 +105,8 @@ fn refused_vote(node: &NodeView<'_>) -> Option<String> {
 
 /// Names the voters that have not answered the probes of this member.
 fn quorum_advice(node: &NodeView<'_>) -> String {
-    let (own, voters) = (node.cx.peers.address, node.cx.peers.view.members.iter());
+    let own = node.cx.peers.address;
+    let voters = node.cx.peers.view.members.iter();
     let has_answered = |name| {
         node.search.answers().any(|(contact, report)| {
             contact.name == name && report.cluster == own.cluster && !report.is_healing
@@ -151,7 +152,8 @@ fn founding_obstacle(node: &NodeView<'_>) -> String {
         );
     }
     let members = node.members;
-    let (voters, target_voters) = (members.voter_count(), members.target_voters());
+    let voters = members.voter_count();
+    let target_voters = members.target_voters();
     format!(
         "the new cluster has {voters} of {target_voters} voters, and opens with {}: {}",
         target_voters / 2 + 1,
@@ -190,7 +192,8 @@ fn search_obstacle(node: &NodeView<'_>) -> String {
     if let Some(problem) = seed_problem(node) {
         return problem;
     }
-    let (silent, replicas) = (node.silent_seeds(), node.known_replicas().len());
+    let silent = node.silent_seeds();
+    let replicas = node.known_replicas().len();
     let silence = format!(
         "the seeds {silent:?} have not answered: check that they run, and that they can reach \
          this node at {:?}",
@@ -252,7 +255,8 @@ fn search_obstacle(node: &NodeView<'_>) -> String {
 
 /// Returns the problem if the seeds are in another cluster, or reject this node.
 fn seed_problem(node: &NodeView<'_>) -> Option<String> {
-    let (own, token) = (node.cx.peers.address.cluster, &node.cx.settings.token);
+    let own = node.cx.peers.address.cluster;
+    let token = &node.cx.settings.token;
     let foreign = node.seed_answers().find_map(|(Contact { name, address }, report)| {
         let is_known = own.get() != 0 && report.knows_cluster();
         let difference = match report.cluster {

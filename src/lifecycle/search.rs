@@ -96,7 +96,8 @@ impl Search {
     pub(super) fn restart(&mut self) {
         self.round += 1;
         self.reports.retain(|(_, target), _| target.is_none());
-        (self.refusal, self.next_round_at) = (None, Instant::default());
+        self.refusal = None;
+        self.next_round_at = Instant::default();
     }
 
     /// Each target has its own nonce, so that a node cannot answer for another address.
@@ -200,7 +201,8 @@ impl<'a> SearchHandler<'a> {
 
     /// Forgets old reports, founds a cluster if that is due, and sends the probes that are due.
     pub(super) fn advance(&mut self) -> Option<SearchOutcome> {
-        let (now, max_age) = (self.cx.now, self.cx.settings.election * REPORT_TIMEOUTS);
+        let now = self.cx.now;
+        let max_age = self.cx.settings.election * REPORT_TIMEOUTS;
         let Search { reports, refusal, rejection, prober, .. } = self.search;
         reports.retain(|_, (at, _)| now.since(*at) < max_age);
         refusal.take_if(|(at, _)| now.since(*at) >= max_age);

@@ -47,13 +47,16 @@ pub struct CoreStatus {
 
 impl CoreStatus {
     pub(super) fn of(core: &NodeCore) -> Self {
-        let (NodeState { cx, machine, writes, .. }, replica) = (&core.node, core.stage.replica());
+        let NodeState { cx, machine, writes, .. } = &core.node;
+        let replica = core.stage.replica();
         let (applied, _) = machine.applied();
         let log = replica.map(|replica| replica.consensus.status());
         let RoleInfo { role, term, leader } = replica.map_or(cx.role, |it| it.consensus.role());
         let saved = replica.and_then(|replica| replica.snapshots.saved.as_ref());
-        let (reader, own) = (machine.reader(), machine.members().get(cx.identity.node));
-        let (view, members) = (core.view(), ReportedMembers::new(&core.node, replica));
+        let reader = machine.reader();
+        let own = machine.members().get(cx.identity.node);
+        let view = core.view();
+        let members = ReportedMembers::new(&core.node, replica);
         Self {
             format: cx.format,
             role,

@@ -113,7 +113,8 @@ impl NodeView<'_> {
 
     /// Returns a member of an open cluster that has answered this member of an unopened one.
     pub(super) fn open_rival(&self) -> Option<(&Contact, &NodeReport)> {
-        let (own, token) = (self.cx.peers.address.cluster, &self.cx.settings.token);
+        let own = self.cx.peers.address.cluster;
+        let token = &self.cx.settings.token;
         let is_rival = |it: &NodeReport| it.is_open && it.cluster != own && it.accepts(token);
         let is_founding = self.has_own_state() && !self.cx.is_open;
         self.search.answers().find(|(_, report)| is_founding && is_rival(report))

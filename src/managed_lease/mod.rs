@@ -327,8 +327,10 @@ impl ManagedLease {
         releases: &Arc<LeaseReleases>,
     ) -> Self {
         let deadline = AtomicU64::new(deadline_nanos(deadline));
-        let (stalled_at, releases) = (AtomicU64::new(u64::MAX), Arc::clone(releases));
-        let (wakers, is_tied) = (Arc::default(), false);
+        let stalled_at = AtomicU64::new(u64::MAX);
+        let releases = Arc::clone(releases);
+        let wakers = Arc::default();
+        let is_tied = false;
         Self { id, scope, ttl, is_tied, deadline, stalled_at, wakers, releases }
     }
 

@@ -194,9 +194,11 @@ impl Mvcc {
     ///
     /// Returns the part of `work` that is left.
     fn repack_sparse_blocks(&mut self, work: usize, waiting: usize) -> usize {
-        let (gc, mut left) = (&mut self.gc, work);
+        let gc = &mut self.gc;
+        let mut left = work;
         while left > 0 && gc.sparse_blocks.len() > waiting {
-            let (block, pages) = (gc.sparse_blocks[0], &mut self.packed_pages);
+            let block = gc.sparse_blocks[0];
+            let pages = &mut self.packed_pages;
             let step = self.index.history.write().repack(block, gc.next_repacked, pages);
             self.index.relocate(&step.moved);
             left = left.saturating_sub(step.moved.len().max(1));
@@ -234,7 +236,8 @@ impl Mvcc {
         if dropped.is_empty() {
             return 0;
         }
-        let (mut history, mut cost) = (self.index.history.write(), 0);
+        let mut history = self.index.history.write();
+        let mut cost = 0;
         history.prefetch(dropped);
         for record in dropped.drain(..) {
             let removed = history.remove(&record);
@@ -249,7 +252,8 @@ impl Mvcc {
     ///
     /// It equals the compacted revision when GC is complete.
     pub fn collected(&self) -> Option<Revision> {
-        let (goal, (next, _)) = (self.gc.goal, self.gc.next);
+        let goal = self.gc.goal;
+        let (next, _) = self.gc.next;
         goal.map(|goal| goal.min(Revision::new(next.get().saturating_sub(1))))
     }
 }
@@ -262,7 +266,8 @@ mod tests {
     /// CMP-8: this holds without defragmentation, which waits for a pause in the compactions.
     #[test]
     fn few_sparse_blocks_wait_during_gc_and_none_after_it() {
-        let (mut mvcc, keys) = (Mvcc::new(), 120_000_u32);
+        let mut mvcc = Mvcc::new();
+        let keys = 120_000_u32;
         for key in (0..keys).chain((0..keys).filter(|key| key % 16 > 6)) {
             mvcc.begin().put(&key.to_be_bytes(), b"", LeaseId::new(0));
         }
@@ -273,7 +278,8 @@ mod tests {
             oldest_watched: None,
             defragments: false,
         };
-        let (mut most, count) = (0, |mvcc: &Mvcc| mvcc.index.history.read().count_sparse_blocks());
+        let mut most = 0;
+        let count = |mvcc: &Mvcc| mvcc.index.history.read().count_sparse_blocks();
         while mvcc.collect_garbage(limits) {
             most = most.max(count(&mvcc));
         }

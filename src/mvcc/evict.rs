@@ -90,7 +90,8 @@ impl Mvcc {
 
     /// Evicts up to `max` records. Returns the position after them, unless there was none.
     fn evict_range(&mut self, range: Range<Position>, max: usize, budget: u64) -> Option<Position> {
-        let (index, files) = (&self.index, self.files()?);
+        let index = &self.index;
+        let files = self.files()?;
         let Eviction { pages, held, .. } = &mut self.eviction;
         index.expect_stubs();
         index.history.write().replace(range, max, |old| {
@@ -117,7 +118,8 @@ impl Mvcc {
     /// Anything that is not the whole record of a stub in this store is ignored.
     pub fn reload(&mut self, bytes: &[u8]) -> bool {
         let Some((main, sub)) = Record::encoded_position(bytes) else { return false };
-        let (index, range) = (&self.index, (main, sub)..(main, sub.saturating_add(1)));
+        let index = &self.index;
+        let range = (main, sub)..(main, sub.saturating_add(1));
         let reload = |old: &Record| Some(index.replace(old, old.with_value(bytes)?));
         let is_reloaded = index.history.write().replace(range, 1, reload).is_some();
         if is_reloaded && (main, sub) < self.eviction.next {

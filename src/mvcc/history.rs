@@ -191,7 +191,8 @@ impl MvccHistory {
     ) -> RepackStep {
         let Some(block) = self.blocks.get_mut(&block_id) else { return RepackStep::default() };
         let block = Arc::make_mut(block);
-        let (mut slot, mut moved) = (block.slot_from(from), Vec::with_capacity(REPACK_RECORDS));
+        let mut slot = block.slot_from(from);
+        let mut moved = Vec::with_capacity(REPACK_RECORDS);
         if slot == 0 {
             // Records of several blocks would keep each other's page in memory.
             *pages = RecordPages::default();
@@ -208,7 +209,8 @@ impl MvccHistory {
         let next =
             block.iter_from(block.position(slot).unwrap_or(END)).next().map(Record::position);
         if next.is_none() {
-            (block.gaps, block.is_queued) = (0, false);
+            block.gaps = 0;
+            block.is_queued = false;
             block.close_holes();
         }
         RepackStep { moved, next }
@@ -226,11 +228,13 @@ impl MvccHistory {
     ) -> Option<Position> {
         let first = self.iter_from(range.start).next()?.position();
         let block = self.block_of(first).and_then(|id| self.blocks.get_mut(&id));
-        let (block, mut next) = (block.map_or(&mut self.tail, Arc::make_mut), None);
+        let block = block.map_or(&mut self.tail, Arc::make_mut);
+        let mut next = None;
         for slot in block.slot_from(first)..block.slot_from(range.end) {
             let Some(record) = &block.slots()[slot] else { continue };
             let Some(new) = (max > 0).then(|| copy(record)).flatten() else { break };
-            (next, max) = (Some(new.next_position()), max - 1);
+            next = Some(new.next_position());
+            max = max - 1;
             block.replace(slot, new);
         }
         next

@@ -213,7 +213,8 @@ impl KeyIndex {
 impl KeyIndex {
     /// Creates an index with restored content. `sizes` are the sizes of the records in `history`.
     pub(super) fn restored(tree: KeyTree, history: MvccHistory, sizes: RecordSizes) -> Self {
-        let (tree, history) = (RwLock::new(tree), RwLock::new(history));
+        let tree = RwLock::new(tree);
+        let history = RwLock::new(history);
         Self { tree, history, sizes, ..Self::default() }
     }
 }
@@ -290,9 +291,11 @@ impl KeyIndex {
     /// Removes a record too if it is a tombstone before `at`. Appends all of them to `dropped`.
     /// Reads before `at` must already fail when this is called.
     pub(super) fn compact(&self, records: &[&Record], at: Revision, dropped: &mut Vec<Record>) {
-        let (tree, mut sparse) = (self.tree.read(), Vec::new());
+        let tree = self.tree.read();
+        let mut sparse = Vec::new();
         for (record, leaf) in records.iter().zip(leaves_of(&tree, records.iter().copied())) {
-            let (key, is_discarded) = (record.key(), record.is_tombstone() && record.main() < at);
+            let key = record.key();
+            let is_discarded = record.is_tombstone() && record.main() < at;
             let mut leaf = leaf.write();
             let before = leaf.len();
             leaf.compact(record, is_discarded, dropped);
@@ -349,7 +352,8 @@ impl KeyIndex {
 
     fn swap_trees(&self, other: &Self) {
         let mut tree = std::mem::take(&mut *other.tree.write());
-        let (published, compacted) = (other.published(), other.compacted());
+        let published = other.published();
+        let compacted = other.compacted();
         let mut own_tree = self.tree.write();
         tree.epoch = own_tree.epoch + 1;
         std::mem::swap(&mut *own_tree, &mut tree);

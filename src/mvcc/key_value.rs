@@ -238,8 +238,8 @@ impl Encode for KeyValue {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         let header;
         let parts: [&[u8]; 3] = if self.hidden_prefix_len == 0 && !self.record.is_stub() {
-            let (bytes, hidden) =
-                (self.record.as_bytes(), self.record.value_len() - self.value_len());
+            let bytes = self.record.as_bytes();
+            let hidden = self.record.value_len() - self.value_len();
             [&bytes[..bytes.len() - hidden], &[], &[]]
         } else {
             header = self.record.header_for_key(self.key().len());

@@ -333,7 +333,8 @@ impl Leaf {
 
     /// Returns the index of a key that the leaf has. Usually reads no record.
     fn find_present(&self, key: &[u8]) -> usize {
-        let (head, heads) = (key_head(key, self.prefix_len), &self.heads[..self.len]);
+        let head = key_head(key, self.prefix_len);
+        let heads = &self.heads[..self.len];
         let first = heads.partition_point(|&other| other < head);
         if heads.get(first + 1) != Some(&head) {
             return first;
@@ -344,7 +345,8 @@ impl Leaf {
     /// Returns the slot of a record of this leaf, and the number of versions before the record.
     fn locate(&self, record: &Record) -> (usize, usize) {
         let at = self.find_present(record.key());
-        let (slot, is_record) = (self.slot(at), |it: &Record| it.ptr_eq(record));
+        let slot = self.slot(at);
+        let is_record = |it: &Record| it.ptr_eq(record);
         if is_record(slot.newest()) {
             return (at, slot.older().map_or(0, KeyHistory::len));
         }
@@ -437,7 +439,8 @@ impl Leaf {
     /// Returns the last main revision that created or deleted a key, based on remaining versions.
     pub(super) fn last_change(&self) -> u64 {
         let last_change = |key: KeyVersions<'_>| {
-            let (mut live, mut last_change) = (false, 0);
+            let mut live = false;
+            let mut last_change = 0;
             for record in key.versions(Position::default()) {
                 // Use the create revision: the first put of the key may be compacted already.
                 let at = match (live, record.is_tombstone()) {
@@ -445,7 +448,8 @@ impl Leaf {
                     (true, true) => record.main().get(),
                     _ => 0,
                 };
-                (live, last_change) = (!record.is_tombstone(), at.max(last_change));
+                live = !record.is_tombstone();
+                last_change = at.max(last_change);
             }
             last_change
         };

@@ -103,7 +103,8 @@ impl<R: ReadInSteps> LongRead<R> {
     ) -> Result<Option<R::Output>> {
         let mut started = self.started.take().unwrap_or_else(|| {
             // In this order, the compacted revision is not after the newest one.
-            let (compacted, revision) = (reader.compacted(), reader.revision());
+            let compacted = reader.compacted();
+            let revision = reader.revision();
             StartedRead { revision, compacted, pin: None, progress: R::Progress::default() }
         });
         let view = MvccView::new(&reader.index, started.revision, started.compacted);

@@ -183,7 +183,8 @@ fn read_batch<'a>(
     files: Option<&dyn ValueFiles>,
     records: impl Iterator<Item = &'a Record>,
 ) -> Result<Vec<Record>> {
-    let (mut batch, mut missing_bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut missing_bytes = 0;
     for record in records.take(BATCH_RECORDS) {
         batch.push(record.clone());
         missing_bytes += if record.is_stub() { record.value_len() } else { 0 };

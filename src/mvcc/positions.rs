@@ -51,7 +51,9 @@ impl PositionList {
 /// The positions must ascend.
 impl FromIterator<Position> for PositionList {
     fn from_iter<I: IntoIterator<Item = Position>>(positions: I) -> Self {
-        let (mut out, mut len, mut last_main) = (BytesMut::new(), 0, 0);
+        let mut out = BytesMut::new();
+        let mut len = 0;
+        let mut last_main = 0;
         let mut current: Option<PositionRun> = None;
         for position in positions {
             len += 1;
@@ -73,7 +75,9 @@ impl Encode for PositionList {
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         let encoded = Bytes::decode_from(reader, what)?;
         let mut runs = ByteReader::new(encoded.clone());
-        let (mut len, mut last_main, mut last) = (0_u64, 0, None);
+        let mut len = 0_u64;
+        let mut last_main = 0;
+        let mut last = None;
         while runs.remaining() > 0 {
             let run = PositionRun::read(&mut runs, &mut last_main);
             let run = run.filter(|run| last < Some(run.first)).ok_or(Malformed { what })?;
@@ -105,7 +109,8 @@ impl PositionRun {
         let fits =
             (is_within || is_next) && (self.len == 1 || is_within == self.is_within_revision);
         if fits {
-            (self.len, self.is_within_revision) = (self.len + 1, is_within);
+            self.len = self.len + 1;
+            self.is_within_revision = is_within;
         }
         fits
     }
@@ -124,7 +129,8 @@ impl PositionRun {
     fn read(reader: &mut ByteReader, last_main: &mut u64) -> Option<Self> {
         let (head, distance): (u64, u64) = Encode::decode_from(reader, "run").ok()?;
         let sub = if head & 1 == 1 { u32::decode_from(reader, "run").ok()? } else { 0 };
-        let (len, is_within_revision) = ((head >> 2) + 1, head & 2 == 2);
+        let len = (head >> 2) + 1;
+        let is_within_revision = head & 2 == 2;
         let main = last_main.checked_add(distance).filter(|main| *main < COUNTER_LIMIT)?;
         let is_valid = if is_within_revision || len == 1 {
             u32::try_from(u64::from(sub) + len).is_ok()
@@ -164,7 +170,8 @@ impl PositionCursor {
     fn advance(&mut self, count: u64) {
         match &mut self.run {
             Some(run) if count < run.len => {
-                (run.first, run.len) = (run.nth(count), run.len - count);
+                run.first = run.nth(count);
+                run.len = run.len - count;
             }
             _ => self.next_run(),
         }
@@ -222,7 +229,8 @@ mod tests {
         fn any_numbers_are_rejected_or_ascend(
             numbers in prop::collection::vec(prop_oneof![0..9_u64, any::<u64>()], 0..8),
         ) {
-            let (mut runs, mut encoded) = (BytesMut::new(), BytesMut::new());
+            let mut runs = BytesMut::new();
+            let mut encoded = BytesMut::new();
             numbers.iter().for_each(|number| number.encode_to(&mut runs));
             runs.freeze().encode_to(&mut encoded);
             let reader = ByteReader::new(encoded.freeze());

@@ -56,7 +56,8 @@ impl RangeSet {
 
     /// Returns the keys that are in both sets.
     pub fn intersection(&self, other: &Self) -> Self {
-        let (mut left, mut right) = (self.intervals.as_slice(), other.intervals.as_slice());
+        let mut left = self.intervals.as_slice();
+        let mut right = other.intervals.as_slice();
         let mut intervals = Vec::new();
         while let ([a, after_a @ ..], [b, after_b @ ..]) = (left, right) {
             let start = (&a.start).max(&b.start).clone();

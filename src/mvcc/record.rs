@@ -167,7 +167,8 @@ impl RecordPages {
         if record.evictable_bytes() == 0 {
             return self.copy(record);
         }
-        let (head, tail) = (record.head(), record.stub_tail());
+        let head = record.head();
+        let tail = record.stub_tail();
         self.store(&[&[head[0] | STUB_FLAG], &head[1..], &tail])
     }
 
@@ -182,7 +183,8 @@ impl RecordPages {
 fn decode_numbers(bytes: &[u8]) -> impl Iterator<Item = u64> {
     let mut bytes = bytes.iter();
     std::iter::from_fn(move || {
-        let (mut number, mut shift) = (0, 0);
+        let mut number = 0;
+        let mut shift = 0;
         loop {
             let byte = *bytes.next()?;
             number |= u64::from(byte & 0x7f).wrapping_shl(shift);
@@ -283,7 +285,8 @@ impl Record {
 
     /// Returns the record if its bytes are valid. `header` is a buffer to reuse.
     fn checked(self, header: &mut BytesMut) -> Result<Self, &'static str> {
-        let (record, bytes) = (&self, self.as_bytes());
+        let record = &self;
+        let bytes = self.as_bytes();
         let malformed = "header of a record is malformed";
         let key_at = record.key_at();
         if !(NUMBERS_AT..=bytes.len()).contains(&key_at) {
@@ -321,7 +324,8 @@ impl Record {
 
     /// Returns the header that the record would have with a key of this length.
     pub(super) fn header_for_key(&self, key_len: usize) -> BytesMut {
-        let (mut header, mut numbers) = (BytesMut::new(), self.all_numbers());
+        let mut header = BytesMut::new();
+        let mut numbers = self.all_numbers();
         numbers[KEY_LEN] = key_len as u64;
         write_header(&mut header, self.tag(), numbers);
         header
@@ -448,7 +452,9 @@ pub(super) fn fmt_version(
     if record.is_tombstone() {
         return f.write_str(" deleted");
     }
-    let (create, version, lease) = (record.create_revision(), record.version(), record.lease());
+    let create = record.create_revision();
+    let version = record.version();
+    let lease = record.lease();
     match value {
         Some(value) => write!(f, "={}", value.escape_ascii())?,
         None => write!(f, " with {} bytes on disk", record.value_len())?,

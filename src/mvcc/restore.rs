@@ -50,8 +50,10 @@ impl Mvcc {
                 format!("invalid store revisions: current {revision}, compacted {compacted}");
             return Err(Error::corrupt(message));
         }
-        let (mut sorter, sizes) = (KeySorter::default(), RecordSizes::default());
-        let (mut has_stubs, mut first_evictable) = (false, None);
+        let mut sorter = KeySorter::default();
+        let sizes = RecordSizes::default();
+        let mut has_stubs = false;
+        let mut first_evictable = None;
         let history = restore_history(revision, records, |record| {
             has_stubs |= record.is_stub();
             if first_evictable.is_none() && record.evictable_bytes() > 0 {

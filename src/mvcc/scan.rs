@@ -199,7 +199,8 @@ impl ScanVisitor<'_> {
     }
 
     fn collect(&mut self, leaf: &Leaf, slots: Range<usize>) {
-        let (query, missing) = (self.query, self.missing());
+        let query = self.query;
+        let missing = self.missing();
         let live = leaf.live_records(slots, self.at);
         let mut records = SmallVec::<[&Record; LEAF_SLOTS]>::new();
         match self.order {

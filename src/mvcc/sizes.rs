@@ -133,7 +133,8 @@ impl SupersededSizes {
     pub(super) fn add(&mut self, revision: Revision, bytes: usize) {
         assert!(revision >= self.newest, "records are superseded in the order of the revisions");
         if revision > self.newest {
-            let ((_, first), (_, last)) = (self.samples[0], self.samples[self.samples.len() - 1]);
+            let (_, first) = self.samples[0];
+            let (_, last) = self.samples[self.samples.len() - 1];
             if self.total - last > (self.total - first) / SAMPLES {
                 self.samples.push_back((self.newest, self.total));
             }

@@ -115,7 +115,8 @@ fn what_survives_a_compaction_in_one_step() {
 #[test]
 fn inconsistent_records_are_rejected() {
     let build = |key: &str, main, create, version| {
-        let (position, lease) = ((Revision::new(main), 0), LeaseId::new(0));
+        let position = (Revision::new(main), 0);
+        let lease = LeaseId::new(0);
         let create = Revision::new(create);
         let fields =
             RecordFields { key: key.as_bytes(), value: b"", position, create, version, lease };
@@ -169,7 +170,8 @@ fn history_blocks_can_lose_records_anywhere() {
     for at in [5, 1000, 1001, 2700, mvcc.revision().get()] {
         mvcc.compact(Revision::new(at)).unwrap();
         collect_all_garbage(&mut mvcc);
-        let (stats, now) = (mvcc.stats(), mvcc.pin_history());
+        let stats = mvcc.stats();
+        let now = mvcc.pin_history();
         assert!(now.records().map(Record::position).is_sorted());
         assert_eq!(now.len(), stats.versions);
     }
@@ -227,15 +229,19 @@ fn every_concurrent_read_is_one_snapshot() {
     let mut mvcc = Mvcc::new();
     write_round(&mut mvcc, 1, KEYS);
     mvcc.publish();
-    let (stop, start) = (AtomicBool::new(false), Barrier::new(3));
+    let stop = AtomicBool::new(false);
+    let start = Barrier::new(3);
     let replaced = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for thread in 0..2 {
-            let (reader, stop, start) = (mvcc.reader(), &stop, &start);
+            let reader = mvcc.reader();
+            let stop = &stop;
+            let start = &start;
             let replaced = &replaced;
             scope.spawn(move || {
                 start.wait();
-                let (mut reads, mut newest) = (0_u64, Revision::default());
+                let mut reads = 0_u64;
+                let mut newest = Revision::default();
                 while !stop.load(Ordering::Relaxed) || reads < 20 {
                     reads += 1;
                     let in_chunks = (reads + thread).is_multiple_of(3);
@@ -261,7 +267,8 @@ fn every_concurrent_read_is_one_snapshot() {
             });
             if round % 20 == 0 {
                 let pinned = mvcc.pin_history();
-                let (compacted, revision) = (pinned.compacted(), pinned.revision());
+                let compacted = pinned.compacted();
+                let revision = pinned.revision();
                 let records = pinned.records().cloned().map(Ok);
                 let restored = Mvcc::restore(compacted, revision, records).unwrap();
                 replaced.store(revision.get(), Ordering::SeqCst);
@@ -278,10 +285,13 @@ fn every_concurrent_read_is_one_snapshot() {
 fn a_read_sees_all_keys_of_a_transaction_or_none() {
     const KEYS: usize = 300;
     let mut mvcc = Mvcc::new();
-    let (stop, start) = (AtomicBool::new(false), Barrier::new(3));
+    let stop = AtomicBool::new(false);
+    let start = Barrier::new(3);
     std::thread::scope(|scope| {
         for sort in [SortBy::Key, SortBy::CreateRevision] {
-            let (reader, stop, start) = (mvcc.reader(), &stop, &start);
+            let reader = mvcc.reader();
+            let stop = &stop;
+            let start = &start;
             let query = Query { sort, ..Query::new(KeyRange::prefix("d/")) };
             scope.spawn(move || {
                 start.wait();
@@ -360,14 +370,17 @@ fn a_read_during_a_replacement_sees_one_content() {
         mvcc.publish();
         mvcc
     };
-    let (mut mvcc, mut other) = (store(b"old", 900), store(b"new", 600));
-    let (reads, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let mut mvcc = store(b"old", 900);
+    let mut other = store(b"new", 600);
+    let reads = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     let reader = mvcc.reader();
     std::thread::scope(|scope| {
         let reading = scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
                 let page = reader.query(&Query::new(KeyRange::all())).unwrap();
-                let (value, keys) = (page.kvs[0].value(), page.kvs.len());
+                let value = page.kvs[0].value();
+                let keys = page.kvs.len();
                 assert!(page.kvs.iter().all(|kv| kv.value() == value), "a read of both contents");
                 assert_eq!(keys, if value == b"old" { 900 } else { 600 });
                 reads.fetch_add(1, Ordering::Relaxed);

@@ -184,7 +184,8 @@ impl Default for Children {
 impl Default for KeyTree {
     fn default() -> Self {
         let children = Children::Leaves(vec![RwLock::new(Leaf::new())]);
-        let (fences, counts) = (FenceKeys::new([b"".as_slice()]), vec![LiveCount::default()]);
+        let fences = FenceKeys::new([b"".as_slice()]);
+        let counts = vec![LiveCount::default()];
         Self { epoch: 0, root: InnerNode { fences, counts, children } }
     }
 }
@@ -284,7 +285,8 @@ impl InnerNode {
         for nth in first..=last {
             let at = if walk.backward { first + last - nth } else { nth };
             let next_fence = self.fences.get(at + 1).or(next);
-            let (fence, count) = (&self.fences[at], &self.counts[at]);
+            let fence = &self.fences[at];
+            let count = &self.counts[at];
             // Deleted keys that are not yet compacted must not slow down every reader.
             if count.live_at(walk.at) == Some(0) {
                 continue;
@@ -326,7 +328,8 @@ impl InnerNode {
         };
         let right_at = left_at + 1;
         let (left, right) = leaves.split_at_mut(right_at);
-        let (left, right) = (left[left_at].get_mut(), right[0].get_mut());
+        let left = left[left_at].get_mut();
+        let right = right[0].get_mut();
         left.balance(right);
         let last_change = LiveCount::sum(&self.counts[left_at..=right_at]).load().1;
         let fence = FenceKey::from(separator(left.last_key(), right.slot(0).key()));
@@ -392,7 +395,8 @@ impl InnerNode {
             Children::Leaves(leaves) => Children::Leaves(leaves.split_off(middle)),
         };
         self.shrink_to_fit();
-        let (fences, counts) = (self.fences.split_off(middle), self.counts.split_off(middle));
+        let fences = self.fences.split_off(middle);
+        let counts = self.counts.split_off(middle);
         Self { fences, counts, children }
     }
 
@@ -532,7 +536,8 @@ impl InnerNode {
         fences.verify();
         assert!((1..=INNER_CHILDREN).contains(&fences.len()));
         assert_eq!(self.counts.len(), fences.len());
-        let (mut leaves, mut children) = (0, 0);
+        let mut leaves = 0;
+        let mut children = 0;
         for (at, fence) in fences.iter().enumerate() {
             let next = fences.get(at + 1).or(next);
             let (live, last_change) = self.counts[at].load();

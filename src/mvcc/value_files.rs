@@ -166,13 +166,16 @@ impl MvccReader {
             return Ok(None);
         }
         let mut files = None;
-        let (mut stubs, mut reads, mut bytes) = (Vec::new(), 0, 0);
+        let mut stubs = Vec::new();
+        let mut reads = 0;
+        let mut bytes = 0;
         result.for_each_kv(&mut |kv| {
             if !kv.lacks_value() {
                 return;
             }
             let Some(files) = files.get_or_insert_with(|| self.files_at(oldest)) else { return };
-            (reads, bytes) = (reads + 1, bytes + kv.value_len());
+            reads = reads + 1;
+            bytes = bytes + kv.value_len();
             let may_read =
                 stubs.is_empty() && reads <= MAX_CACHED_READS && bytes <= MAX_CACHED_BYTES;
             match may_read.then(|| files.try_read(kv.record())).flatten() {

@@ -43,7 +43,8 @@ impl<'a> WriteTxn<'a> {
             return Self { mvcc, main, sub, live_keys_before, live_hash_before };
         }
         let main = mvcc.revision.next();
-        let (live_keys_before, live_hash_before) = (mvcc.live_keys, mvcc.live_hash);
+        let live_keys_before = mvcc.live_keys;
+        let live_hash_before = mvcc.live_hash;
         assert!(main <= MAX_REVISION, "a revision fits into the 63 bits of a record");
         Self { mvcc, main, sub: 0, live_keys_before, live_hash_before }
     }

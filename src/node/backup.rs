@@ -134,11 +134,13 @@ impl Backup {
         head: &BackupHead,
         versions: impl IntoIterator<Item = Result<BackupVersion>>,
     ) -> Result<Self> {
-        let (vfs, path) = (Disk::new(), absolute(path.as_ref())?);
+        let vfs = Disk::new();
+        let path = absolute(path.as_ref())?;
         // The previous release can read this format too.
         let format = FormatRange::SUPPORTED.oldest();
         let (metadata, encoded) = head.encode(format)?;
-        let (revision, compacted) = (head.revision, head.compacted);
+        let revision = head.revision;
+        let compacted = head.compacted;
         let header = storage::SnapshotHeader {
             format,
             cluster: ClusterId::default(),

@@ -82,7 +82,8 @@ impl BackupReader {
                 Err(error) => Box::new(std::iter::once(Err(error))),
             },
             BackupSource::Node(shared, snapshot) => {
-                let (pace, mut bytes) = (SnapshotPace::for_backup(shared), 0);
+                let pace = SnapshotPace::for_backup(shared);
+                let mut bytes = 0;
                 Box::new(snapshot.records().inspect(move |record| {
                     bytes += record.as_ref().map_or(0, Record::whole_bytes);
                     if bytes >= PAUSE_BYTES {

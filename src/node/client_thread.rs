@@ -38,8 +38,10 @@ struct ClientThread {
 ///   format of the cluster.
 /// - [`is_io`](Error::is_io) if the operating system refuses the thread.
 pub fn connect(connector: impl Connector) -> Call<Store> {
-    let (parker, id) = (Parker::new(), random_number());
-    let (clock, unparker) = (NodeClock::start(), parker.unparker().clone());
+    let parker = Parker::new();
+    let id = random_number();
+    let clock = NodeClock::start();
+    let unparker = parker.unparker().clone();
     let host = Arc::new(ClientThread { clock, unparker, deferred_tasks: DeferredTasks::default() });
     let (client, store) = Client::create(Arc::clone(&host) as _, *id.as_ref().unwrap_or(&0));
     Client::connect(&store, move || {

@@ -58,7 +58,8 @@ impl NodeShared {
         }
         self.request(Request::EndSessions, timeout / 2);
         if self.with_core(NodeCore::delays_close) {
-            let (cluster, member) = (self.ids.cluster(), &*self.name);
+            let cluster = self.ids.cluster();
+            let member = &*self.name;
             tracing::warn!(%cluster, member, "closing before the votes have moved");
         }
     }
@@ -88,7 +89,8 @@ impl NodeShared {
             return Err(Error::new(ErrorKind::Timeout, "another call is still closing the node"));
         };
         let Some(threads) = open_threads.as_mut() else { return Ok(()) };
-        let (cluster, member) = (self.ids.cluster(), &*self.name);
+        let cluster = self.ids.cluster();
+        let member = &*self.name;
         self.signal_shutdown();
         let joined = threads.join(left());
         let closed = self.log.close(left());

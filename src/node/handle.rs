@@ -320,7 +320,8 @@ impl Node {
     /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
     ///   cause. In that case, a backup to another disk works if all values can still be read.
     pub fn backup(&self, path: impl AsRef<Path>) -> BlockingCall<Backup> {
-        let (shared, path) = (Arc::clone(&self.shared), absolute(path.as_ref()));
+        let shared = Arc::clone(&self.shared);
+        let path = absolute(path.as_ref());
         BlockingCall::new(move || shared.backup(&path?))
     }
 
@@ -437,7 +438,8 @@ impl Drop for Node {
         drop(threads);
         let timeout = if was_closed { Duration::ZERO } else { DROP_TIMEOUT };
         if let Err(error) = self.shared.shut_down(self.shared.clock.now().after(timeout)) {
-            let (cluster, member) = (self.shared.ids.cluster(), &*self.shared.name);
+            let cluster = self.shared.ids.cluster();
+            let member = &*self.shared.name;
             tracing::warn!(%cluster, member, %error, "a dropped node did not shut down in time");
         }
     }

@@ -448,7 +448,8 @@ impl LocalClusterShared {
     fn insert(&self, member: usize, node: Node) -> Result<()> {
         let mut members = self.members.lock();
         check_stopped(&members, member)?;
-        let (server, node) = (node.client_server(), Arc::new(node));
+        let server = node.client_server();
+        let node = Arc::new(node);
         members.insert(member, LocalMember { node, server, is_running: true });
         Ok(())
     }
@@ -501,7 +502,8 @@ impl LocalClusterShared {
         name: &str,
         access: Access,
     ) -> LocalConnector {
-        let (members, name) = (Arc::clone(&self.members), name.to_owned());
+        let members = Arc::clone(&self.members);
+        let name = name.to_owned();
         let links = AtomicUsize::new(first);
         LocalConnector::new(move || {
             let members = members.lock();

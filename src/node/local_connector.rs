@@ -65,8 +65,10 @@ impl LocalConnector {
 impl Connector for LocalConnector {
     #[expect(clippy::disallowed_methods, reason = "the thread ends with its link")]
     fn open(&self, client: Link) {
-        let (member, parker) = ((self.accept)(), Parker::new());
-        let (is_cut, is_muted) = (AtomicBool::new(false), AtomicBool::new(false));
+        let member = (self.accept)();
+        let parker = Parker::new();
+        let is_cut = AtomicBool::new(false);
+        let is_muted = AtomicBool::new(false);
         let unparker = parker.unparker().clone();
         let control = Arc::new(LocalLinkControl { is_cut, is_muted, unparker });
         let mut links = self.links.lock();

@@ -250,7 +250,9 @@ impl LocalNetwork {
     /// Queues an envelope for the delay thread, or drops it if too many are waiting.
     fn deliver_later(&self, delayed: DelayedEnvelope) {
         let queue = self.delay_queue.get_or_init(|| start_delay_thread(Arc::clone(&self.routes)));
-        let (link, copies, bytes) = ((delayed.from, delayed.to), delayed.copies, delayed.bytes());
+        let link = (delayed.from, delayed.to);
+        let copies = delayed.copies;
+        let bytes = delayed.bytes();
         let mut routes = self.routes.lock();
         let total = routes.delayed_bytes + bytes;
         // Sending fails if the thread could not be started.
@@ -300,7 +302,8 @@ impl Transport for LocalEndpoint {
     /// Sends an envelope. The lane is ignored, because envelopes do not wait in a queue.
     fn send(&self, to: NodeId, _lane: Lane, envelope: Bytes) {
         let Some(sender) = self.inbox.get() else { return };
-        let (from, addresses) = (sender.id(), self.addresses.lock());
+        let from = sender.id();
+        let addresses = self.addresses.lock();
         let own = addresses.own;
         let listener = addresses.peers.iter().find(|(id, _)| *id == to).map(|(_, index)| *index);
         drop(addresses);
@@ -374,7 +377,8 @@ impl LocalEndpoint {
 impl Drop for LocalEndpoint {
     fn drop(&mut self) {
         let Some(own) = self.inbox.get() else { return };
-        let (mut routes, mut was_reachable) = (self.network.routes.lock(), false);
+        let mut routes = self.network.routes.lock();
+        let mut was_reachable = false;
         for listener in &mut routes.listeners {
             let freed = listener.inbox.take_if(|inbox| Arc::ptr_eq(&inbox.ids, &own.ids));
             was_reachable |= freed.is_some() && listener.outage < Some(Outage::Incoming);

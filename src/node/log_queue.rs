@@ -164,7 +164,8 @@ impl LogQueue {
             return;
         }
         let pause = (pause * 2).clamp(MIN_ROOM_PAUSE, MAX_ROOM_PAUSE);
-        (state.next_check, state.must_check) = ((now.after(pause), pause), true);
+        state.next_check = (now.after(pause), pause);
+        state.must_check = true;
         drop(state);
         self.changed.notify_one();
     }
@@ -202,7 +203,8 @@ impl LogQueue {
         if let Some(Err(error)) = written {
             // No data is lost. However, the commit index in the log may be older, so after the next
             // open this member may show an older state until there is a leader.
-            let (cluster, member) = (shared.ids.cluster(), &*shared.name);
+            let cluster = shared.ids.cluster();
+            let member = &*shared.name;
             tracing::warn!(%cluster, member, %error, "cannot record the last applied entry");
         }
     }

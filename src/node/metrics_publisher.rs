@@ -191,7 +191,8 @@ impl<'a> MetricsPublisher<'a> {
         // The recorder belongs to the application. Its panic must not halt the node.
         if catch_unwind(AssertUnwindSafe(publish)).is_err() {
             self.has_failed = true;
-            let (cluster, member) = (shared.ids.cluster(), &*shared.name);
+            let cluster = shared.ids.cluster();
+            let member = &*shared.name;
             tracing::error!(%cluster, member, "the metrics recorder panicked: no more metrics");
         }
     }

@@ -79,7 +79,8 @@ impl NodeRef {
     }
 
     pub(crate) fn backup_to(&self, writer: impl Write) -> Result<Backup> {
-        let (snapshot, pace) = (self.0.intact_snapshot()?, SnapshotPace::for_backup(&self.0));
+        let snapshot = self.0.intact_snapshot()?;
+        let pace = SnapshotPace::for_backup(&self.0);
         Backup::stream(writer, &snapshot, || pace.pause())
     }
 
@@ -91,7 +92,8 @@ impl NodeRef {
                         status before a retry";
             return Err(Error::new(ErrorKind::Overloaded, text));
         };
-        let (vfs, dir) = (self.0.snapshots.vfs(), &self.0.data_dir);
+        let vfs = self.0.snapshots.vfs();
+        let dir = &self.0.data_dir;
         let needed = bytes.saturating_mul(UPLOAD_SPACE_FACTOR);
         if let Some(free) = vfs.free_bytes(dir).ok().flatten().filter(|free| *free < needed) {
             let text = format!("the backup needs {needed} bytes on this node, but {free} are free");

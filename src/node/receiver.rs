@@ -73,8 +73,8 @@ impl EnvelopeReceiver for NodeShared {
     }
 
     fn report_rejection(&self, address: &str, reason: &str) {
-        let (address, reason) =
-            (address.to_owned(), reason.chars().take(MAX_REASON_CHARS).collect());
+        let address = address.to_owned();
+        let reason = reason.chars().take(MAX_REASON_CHARS).collect();
         self.push_search_input(SearchInput::Rejected { address, reason });
     }
 

@@ -240,7 +240,8 @@ impl NodeShared {
 
     pub(super) fn inbox(self: &Arc<Self>) -> Inbox {
         let receiver = Arc::downgrade(self) as Weak<dyn EnvelopeReceiver>;
-        let (ids, max_message_bytes) = (Arc::clone(&self.ids), self.max_message_bytes);
+        let ids = Arc::clone(&self.ids);
+        let max_message_bytes = self.max_message_bytes;
         Inbox { ids, name: self.name.as_str().into(), max_message_bytes, receiver }
     }
 
@@ -410,7 +411,8 @@ impl NodeShared {
         self.end_requests();
         self.node_thread.unpark();
         if let (true, Some(cause)) = (is_first_cause, self.halted.get()) {
-            let (cluster, member) = (self.ids.cluster(), self.name.clone());
+            let cluster = self.ids.cluster();
+            let member = self.name.clone();
             let cause = Arc::clone(cause);
             log_event(move || {
                 if cause.is_removed() {

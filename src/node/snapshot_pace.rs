@@ -48,7 +48,8 @@ impl<'a> SnapshotPace<'a> {
 
     /// Pauses between two sections, if the log was written during the last one.
     pub(super) fn pause(&self) {
-        let (log, (started, syncs)) = (self.shared.log.stats(), self.section.get());
+        let log = self.shared.log.stats();
+        let (started, syncs) = self.section.get();
         let duration = self.shared.clock.now().since(started);
         let smallest = self.log_bytes.get().min(log.bytes);
         self.log_bytes.set(smallest);

@@ -102,7 +102,8 @@ impl Threads {
         shared: &Arc<NodeShared>,
         thread_main: impl FnOnce(&NodeShared) + Send + 'static,
     ) -> Result<()> {
-        let (shared, guard) = (Arc::clone(shared), self.guard.clone());
+        let shared = Arc::clone(shared);
+        let guard = self.guard.clone();
         let spawned = thread::Builder::new().name(name.to_owned()).spawn(move || {
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| thread_main(&shared))) {
                 shared.halt(panic_error(name, &*panic));
@@ -142,7 +143,8 @@ impl Threads {
 pub(super) fn read_ahead(read: &mut ReadLog<'_>, receive: &mut dyn FnMut(Vec<Entry>)) {
     let (sender, receiver) = channel::bounded(READ_AHEAD_BATCHES);
     let has_started = {
-        let (read, receive) = (&mut *read, &mut *receive);
+        let read = &mut *read;
+        let receive = &mut *receive;
         // If `receive` panics, the receiver is dropped, so the other thread does not block.
         thread::scope(move |scope| {
             let read = move || read(&mut |entries| drop(sender.send(entries)));

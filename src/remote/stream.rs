@@ -136,7 +136,8 @@ impl LinkStream {
             match &mut self.piece {
                 IncomingPiece::Header(header, HEADER_BYTES) => {
                     let header = u32::from_le_bytes(*header) as usize;
-                    let (kind, number) = (header >> KIND_SHIFT, header & MAX_NUMBER);
+                    let kind = header >> KIND_SHIFT;
+                    let number = header & MAX_NUMBER;
                     self.piece = self.begin_piece(kind, number, max_frame_bytes);
                 }
                 IncomingPiece::Body(kind, 0) => {
@@ -153,7 +154,8 @@ impl LinkStream {
                 IncomingPiece::Body(kind, missing) if !bytes.is_empty() => {
                     let (part, rest) = bytes.split_at(bytes.len().min(*missing));
                     self.input[lane_of(*kind)].bytes.put_slice(part);
-                    (*missing, bytes) = (*missing - part.len(), rest);
+                    *missing = *missing - part.len();
+                    bytes = rest;
                 }
                 _ => return,
             }
@@ -280,7 +282,8 @@ mod tests {
         for seed in 0..repetitions(400) {
             let mut rng = fastrand::Rng::with_seed(seed);
             let [mut sender, mut receiver] = <[LinkStream; 2]>::default();
-            let (mut expected, mut wire) = (<[VecDeque<Vec<u8>>; 2]>::default(), BytesMut::new());
+            let mut expected = <[VecDeque<Vec<u8>>; 2]>::default();
+            let mut wire = BytesMut::new();
             for step in 0.. {
                 let lane = [Lane::Bulk, Lane::Urgent][rng.usize(..2)];
                 if step < 40 {
@@ -309,7 +312,8 @@ mod tests {
 
     #[test]
     fn a_receiver_that_takes_no_frames_has_room_for_an_urgent_one() {
-        let ([mut sender, mut receiver], now) = (<[LinkStream; 2]>::default(), Instant::default());
+        let [mut sender, mut receiver] = <[LinkStream; 2]>::default();
+        let now = Instant::default();
         (0..999).for_each(|_| sender.send_bytes(Lane::Bulk, &[7; 9_000]));
         for round in 0..99 {
             sender.send_bytes(Lane::Urgent, b"renewal");

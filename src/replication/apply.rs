@@ -71,7 +71,8 @@ impl ApplyQueue {
     }
 
     pub fn start_iteration(&mut self) {
-        (self.work_done, self.examined) = (0, 0);
+        self.work_done = 0;
+        self.examined = 0;
     }
 
     /// Makes the applied changes visible to readers.
@@ -283,7 +284,8 @@ impl<'a> ApplyHandler<'a> {
 
     /// Removes and returns the pending writes that the replaced state contains.
     pub fn take_recorded_writes(&mut self) -> Vec<(WriteOwner, Response)> {
-        let (machine, identity) = (&*self.machine, self.cx.identity);
+        let machine = &*self.machine;
+        let identity = self.cx.identity;
         self.apply_queue.is_command_restored = machine.unfinished_since().is_some();
         self.writes.on_snapshot_installed(|sequence| {
             machine.recorded_response(identity.node, identity.boot, sequence)

@@ -72,7 +72,8 @@ impl ClientResponses {
         );
         let size = (write.returns_data && has_data).then(|| response.data_bytes());
         let Some(size) = size.filter(|size| *size <= MAX_RESPONSE_BYTES) else { return 0 };
-        let (mut response, mut bytes) = (response.clone(), size + OVERHEAD_BYTES);
+        let mut response = response.clone();
+        let mut bytes = size + OVERHEAD_BYTES;
         response.for_each_kv(&mut |kv| (*kv, bytes) = (kv.detached(), bytes + KEY_OVERHEAD_BYTES));
         self.remove_oldest_while(|all_bytes, _| all_bytes + bytes > MAX_CLIENT_RESPONSES_BYTES);
         let kept = KeptResponse { response, bytes, completed_by: index, kept_at: now };

@@ -352,7 +352,8 @@ pub mod tests {
     /// Returns the context of member 1, which follows member 2 in term 4. There are three members.
     pub fn context() -> Context {
         let settings = test_settings();
-        let (node, incarnation) = (NodeId::new(1), Incarnation::new(9));
+        let node = NodeId::new(1);
+        let incarnation = Incarnation::new(9);
         let max_message_bytes = settings.max_message_bytes;
         let address = EnvelopeAddress {
             format: Format::FIRST,
@@ -380,7 +381,9 @@ pub mod tests {
     fn a_superseded_host_does_not_take_the_address_of_its_copy() {
         let mut cx = context();
         let mut announce = |boot, address: &str| {
-            let (id, boot, address) = (cx.identity.node, BootId::new(boot), address.to_owned());
+            let id = cx.identity.node;
+            let boot = BootId::new(boot);
+            let address = address.to_owned();
             let own = Member { id, address, boot, ..Member::default() };
             cx.update_peers(&Membership::new([own]));
             cx.own_address().to_owned()

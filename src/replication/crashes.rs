@@ -56,7 +56,8 @@ impl Crashes {
     pub fn on_members_changed(&mut self, now: Instant, members: &Membership) {
         self.0.retain(|id, it| members.get(*id).is_some_and(|member| member.boot == it.boot));
         for member in members.iter() {
-            let (boot, witnesses) = (member.boot, VecMap::new());
+            let boot = member.boot;
+            let witnesses = VecMap::new();
             let evidence = CrashEvidence { boot, known_since: now, witnesses };
             self.0.get_or_insert_with(member.id, || evidence);
         }
@@ -82,7 +83,8 @@ impl<'a> CrashHandler<'a> {
 
     /// Handles the report of the transport about a connection that has ended at `ended_at`.
     pub fn on_gone(&mut self, member: NodeId, ended_at: Instant) {
-        let (own, conf) = (self.cx.identity.node, self.machine.conf());
+        let own = self.cx.identity.node;
+        let conf = self.machine.conf();
         // The connection may have been one of an earlier boot.
         let evidence = self.crashes.0.get(&member).filter(|it| it.known_since <= ended_at);
         let Some(&CrashEvidence { boot, .. }) = evidence.filter(|_| member != own) else { return };
@@ -110,7 +112,8 @@ impl<'a> CrashHandler<'a> {
     }
 
     pub fn tick(&mut self) {
-        let (now, election) = (self.cx.now, self.cx.settings.election);
+        let now = self.cx.now;
+        let election = self.cx.settings.election;
         for evidence in self.crashes.0.values_mut() {
             evidence.witnesses.retain(|_, (at, _)| now.since(*at) < election);
         }

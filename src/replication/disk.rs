@@ -116,7 +116,8 @@ impl DiskState {
     /// It then takes no new entries, as with a full or a slow disk, so its memory stays bounded.
     pub fn set_backlog(&mut self, cx: &Context, is_snapshot_overdue: bool, is_apply_overdue: bool) {
         let was_lagging = self.is_snapshot_overdue || self.is_apply_overdue;
-        (self.is_snapshot_overdue, self.is_apply_overdue) = (is_snapshot_overdue, is_apply_overdue);
+        self.is_snapshot_overdue = is_snapshot_overdue;
+        self.is_apply_overdue = is_apply_overdue;
         if (is_snapshot_overdue || is_apply_overdue) && !was_lagging {
             let waiting =
                 if is_snapshot_overdue { "values for a snapshot" } else { "entries for values" };
@@ -178,7 +179,8 @@ impl DiskState {
     /// Compares the free space with the size of the next snapshot. `saved` is the last one.
     pub fn set_needed(&mut self, cx: &mut Context, snapshot_bytes: u64, saved: Index) {
         let Some(free_bytes) = self.free_bytes else { return };
-        let (margin, was_low) = (cx.settings.disk_margin_bytes, self.space >= DiskSpace::Low);
+        let margin = cx.settings.disk_margin_bytes;
+        let was_low = self.space >= DiskSpace::Low;
         // The state ends at a higher limit than it begins, so that it does not alternate.
         let needed_bytes = snapshot_bytes + margin + if was_low { margin / 8 } else { 0 };
         self.spare_bytes = Some(free_bytes.saturating_sub(snapshot_bytes + margin / 8));
@@ -288,8 +290,8 @@ impl DiskState {
     /// Returns whether this leader must transfer its leadership, because a majority has more room.
     pub fn report(&mut self, cx: &mut Context, voters: &[NodeId]) -> bool {
         self.exceeded_at.take_if(|at| cx.now.since(*at) >= cx.settings.election);
-        let (own, is_rejecting) =
-            (self.own_room(), self.exceeded_at.is_some() || self.rejects_entries(cx));
+        let own = self.own_room();
+        let is_rejecting = self.exceeded_at.is_some() || self.rejects_entries(cx);
         self.rejecting_since = self.rejecting_since.or(Some(cx.now)).filter(|_| is_rejecting);
         let body = |room| EnvelopeBody::DiskFull { allows_cleanup: room == DiskRoom::Cleanup };
         if !cx.is_leader() {

@@ -166,7 +166,8 @@ impl<'a> EnvelopeHandler<'a> {
     /// Returns whether this node accepts an envelope with this sender and this receiver.
     fn check_identities(&mut self, envelope: &Envelope) -> bool {
         // This node may have become another member since the envelope arrived.
-        let (own, peers) = (self.cx.identity.node, &mut self.cx.peers);
+        let own = self.cx.identity.node;
+        let peers = &mut self.cx.peers;
         if envelope.is_hello() {
             envelope.from != own
                 && (!peers.is_member(envelope.from) || peers.is_verified(envelope.from))

@@ -151,7 +151,8 @@ impl<'a> NodeInspector<'a> {
     }
 
     pub fn retained_log(&self) -> Option<RetainedLog> {
-        let (cx, Replica { consensus, snapshots, .. }) = (&self.node.cx, self.replica?);
+        let cx = &self.node.cx;
+        let Replica { consensus, snapshots, .. } = self.replica?;
         Some(RetainedLog {
             base: consensus.inspect_log().base.index,
             snapshot_index: snapshots.index(),
@@ -196,7 +197,8 @@ impl<'a> NodeInspector<'a> {
         ];
         out.extend(sizes.map(|(name, value, limit)| BoundedSize::new(name, value, limit)));
         for peer in cx.peers.by_id.values() {
-            let (count, bytes) = (peer.incoming.0.len(), peer.incoming.bytes());
+            let count = peer.incoming.0.len();
+            let bytes = peer.incoming.bytes();
             out.push(BoundedSize::new("incomplete messages", count, MAX_INCOMPLETE_MESSAGES));
             let limit = MAX_LARGE_MESSAGE_BYTES;
             out.push(BoundedSize::new("bytes of incomplete messages", bytes, limit));
@@ -207,7 +209,8 @@ impl<'a> NodeInspector<'a> {
 
     fn replica_sizes(self, replica: &Replica, out: &mut Vec<BoundedSize>) {
         let Replica { consensus, snapshots, proposals, effects, apply_queue, .. } = replica;
-        let (cx, response_bytes) = (&self.node.cx, replica.client_responses.bytes());
+        let cx = &self.node.cx;
+        let response_bytes = replica.client_responses.bytes();
         let members = cx.peers.others().len() + 1;
         // An iteration must leave none of these.
         let unprocessed =

@@ -94,7 +94,8 @@ impl LeaseTicker {
     /// Starts the ticks of a leader that has applied everything from before its term.
     pub fn start(&mut self, term: Term, demand: &TickDemand) {
         if self.leader_clock.is_none() {
-            let (clock, at) = (demand.clock.now, self.applied_at);
+            let clock = demand.clock.now;
+            let at = self.applied_at;
             self.leader_clock = Some(LeaderClock { term, clock, at, in_flight: 0 });
         }
     }

@@ -58,7 +58,8 @@ impl LogCache {
         let progressing =
             acknowledged.iter().filter(|(id, index)| self.acknowledged.get(id) != Some(index));
         let old = progressing.map(|(_, index)| *index).fold(self.applied, Index::min);
-        (self.applied, self.acknowledged) = (applied, acknowledged);
+        self.applied = applied;
+        self.acknowledged = acknowledged;
         if std::mem::take(&mut self.is_snapshot_awaited) { Index::default() } else { old }
     }
 

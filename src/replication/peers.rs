@@ -158,7 +158,8 @@ impl Peers {
             peer.detour.take_if(|_| peer.address != member.address);
             peer.name.clone_from(&member.name);
             peer.address.clone_from(&member.address);
-            (peer.incarnation, peer.forget_at) = (member.incarnation, None);
+            peer.incarnation = member.incarnation;
+            peer.forget_at = None;
         }
     }
 
@@ -193,7 +194,8 @@ impl Peers {
     /// Lists a node that is not a member until `forget_at`, unless there are too many.
     pub fn add_stranger(&mut self, Peer { id, name, address }: Peer, forget_at: Instant) {
         let count = self.by_id.values().filter(|peer| peer.forget_at.is_some()).count();
-        let (forget_at, unverified_ticks) = (Some(forget_at), UNVERIFIED_TICKS);
+        let forget_at = Some(forget_at);
+        let unverified_ticks = UNVERIFIED_TICKS;
         match self.by_id.get_mut(&id) {
             Some(known) if known.is_at(&name, &address) => known.forget_at = forget_at,
             None if count >= MAX_STRANGERS => {}
@@ -278,7 +280,8 @@ impl Peers {
             return false;
         }
         peer.max_envelope_bytes = envelope.max_message_bytes;
-        (peer.last_heard, peer.absence) = (Some(now), Duration::ZERO);
+        peer.last_heard = Some(now);
+        peer.absence = Duration::ZERO;
         true
     }
 
@@ -313,12 +316,14 @@ impl Peers {
             return;
         }
         let incarnation = incarnation.unwrap_or_default();
-        let (lane, max_bytes) = (body.lane(), self.max_envelope_bytes(to));
+        let lane = body.lane();
+        let max_bytes = self.max_envelope_bytes(to);
         let envelope = body.seal(&self.address, to, incarnation);
         if envelope.len() <= max_bytes {
             return out.push_back(Output::Send { to, lane, envelope });
         }
-        let (key, encoded) = (body.large_message_key(), envelope.slice(HEADER_BYTES..));
+        let key = body.large_message_key();
+        let encoded = envelope.slice(HEADER_BYTES..);
         for piece in cut(body.kind(), key, &encoded, max_bytes, self.cut_count) {
             let envelope = EnvelopeBody::Piece(piece).seal(&self.address, to, incarnation);
             out.push_back(Output::Send { to, lane, envelope });
@@ -340,7 +345,9 @@ impl Peers {
     /// Forgets what only a leader can know about the other members.
     pub fn clear_reports(&mut self) {
         for peer in self.by_id.values_mut() {
-            (peer.silent_ticks, peer.is_lost, peer.disk_report) = (0, false, None);
+            peer.silent_ticks = 0;
+            peer.is_lost = false;
+            peer.disk_report = None;
         }
     }
 }
@@ -409,7 +416,9 @@ impl IncomingMessages {
         let known = self.0.iter().position(is_same).and_then(|at| self.0.remove(at));
         let mut message =
             known.unwrap_or_else(|| IncomingMessage { pieces: BTreeMap::new(), last_heard: now });
-        let (kind, count, total_bytes) = (piece.kind, piece.count(), piece.total_bytes);
+        let kind = piece.kind;
+        let count = piece.count();
+        let total_bytes = piece.total_bytes;
         message.last_heard = now;
         message.pieces.insert(piece.number, piece);
         if message.pieces.len() == count {

@@ -171,7 +171,8 @@ impl PendingReads {
     /// The repeated request keeps its number. A response to either copy is valid, because both were
     /// sent after the waiting reads had arrived.
     pub fn retry_request(&mut self, cx: &mut Context) {
-        let (now, timeout) = (cx.now, cx.settings.retry_interval());
+        let now = cx.now;
+        let timeout = cx.settings.retry_interval();
         // On a leader, heartbeats repeat the read round.
         if let Some(leader) = cx.role.leader.filter(|_| !cx.is_leader())
             && let Some(round) = &mut self.round

@@ -176,13 +176,16 @@ impl Repair {
         // The members that have been heard last are asked first.
         let mut peers = cx.peers.others();
         peers.sort_by_key(|id| (Some(*id) == cx.role.leader, !cx.peers.is_lost(*id)));
-        let (positions, asked, sent_at) = (start..cut, Vec::new(), cx.now);
+        let positions = start..cut;
+        let asked = Vec::new();
+        let sent_at = cx.now;
         self.fetch = Some(RepairFetch { positions, peers, asked, sent_at, is_freed: false });
         self.ask(cx, mvcc);
     }
 
     fn report_end(&mut self, cx: &mut Context) {
-        let (restored, lost) = (std::mem::take(&mut self.restored), std::mem::take(&mut self.lost));
+        let restored = std::mem::take(&mut self.restored);
+        let lost = std::mem::take(&mut self.lost);
         if restored + lost > 0 {
             self.had_silent_peer = std::mem::take(&mut self.has_silent_peer);
         }
@@ -274,7 +277,8 @@ impl<'a> RepairHandler<'a> {
             repair.ask(cx, machine.mvcc());
         }
         if repair.unsaved_bytes >= MAX_UNSAVED_REPAIR_BYTES && !snapshots.is_saving_repair() {
-            (snapshots.is_repair_unsaved, repair.is_paused) = (true, true);
+            snapshots.is_repair_unsaved = true;
+            repair.is_paused = true;
             repair.unsaved_bytes = 0;
         }
         repair.is_paused &= snapshots.is_saving_repair();
@@ -285,7 +289,8 @@ impl<'a> RepairHandler<'a> {
             }
         }
         if repair.fetch.is_none() && repair.damaged.is_empty() {
-            (repair.is_running, repair.ended) = (false, repair.ended + 1);
+            repair.is_running = false;
+            repair.ended = repair.ended + 1;
             repair.report_end(cx);
             snapshots.is_repair_unsaved |= std::mem::take(&mut repair.needs_snapshot);
             repair.unsaved_bytes = 0;
@@ -298,13 +303,15 @@ impl<'a> RepairHandler<'a> {
         let is_current = |fetch: &&mut RepairFetch| fetch.peers.last() == Some(&from);
         let fetch = repair.fetch.as_mut().filter(is_current);
         let Some(fetch) = fetch.filter(|_| request == repair.last_request) else { return };
-        let (mut answered, mut restored, mut freed) = (0, 0, 0);
+        let mut answered = 0;
+        let mut restored = 0;
+        let mut freed = 0;
         for record in byte_strings(records).take(fetch.asked.len()) {
             answered += 1;
             freed += u64::from(record.is_empty());
             if machine.reload(record) {
-                (restored, repair.unsaved_bytes) =
-                    (restored + 1, repair.unsaved_bytes + record.len());
+                restored = restored + 1;
+                repair.unsaved_bytes = repair.unsaved_bytes + record.len();
             }
         }
         fetch.is_freed |=

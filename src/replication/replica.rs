@@ -151,7 +151,8 @@ impl Replica {
 
     /// See [`ReportedMembers::delays_close`].
     pub fn delays_close(&self, node: &NodeState) -> bool {
-        let (cx, members) = (&node.cx, node.machine.members());
+        let cx = &node.cx;
+        let members = node.machine.members();
         // A transport drops its queues when it closes, and the others may wait for the last commit.
         let owes_commit = cx.is_leader()
             && members.get(cx.identity.node).is_some_and(|own| own.candidacy.is_closing)

@@ -358,7 +358,8 @@ impl<'a> GarbageCollector<'a> {
     ///
     /// The work grows with the garbage, so that many writes wait briefly instead of a few for long.
     fn assist_work(&self, written: usize) -> usize {
-        let (mvcc, max) = (self.machine.mvcc(), written * ASSIST_FACTOR);
+        let mvcc = self.machine.mvcc();
+        let max = written * ASSIST_FACTOR;
         if mvcc.value_bytes() > self.max_value_bytes() {
             return max;
         }

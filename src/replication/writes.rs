@@ -208,7 +208,8 @@ mod tests {
     /// BST-20
     #[test]
     fn the_writes_of_callers_wait_until_the_cluster_opens() {
-        let (mut writes, mut cx) = (PendingWrites::new(), context());
+        let mut writes = PendingWrites::new();
+        let mut cx = context();
         let compact = Command::Compact { revision: Revision::new(1) };
         let change = Command::ChangeMembers(Box::new(MemberChange::SetVoters { count: 1 }));
         for (owner, command) in [

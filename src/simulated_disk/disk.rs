@@ -470,7 +470,8 @@ impl Vfs for MemoryDisk {
             state.names.find(path)?
         };
         state.file(slot)?.handles += 1;
-        let (disk, generation) = (self.clone(), state.generation);
+        let disk = self.clone();
+        let generation = state.generation;
         Ok(Box::new(OpenFile { disk, slot, generation, is_writable: mode != OpenMode::Read }))
     }
 
@@ -520,7 +521,9 @@ impl Vfs for MemoryDisk {
         if !state.locks.insert(path.to_path_buf()) {
             return Err(ErrorKind::WouldBlock.into());
         }
-        let (disk, path, generation) = (self.clone(), path.to_path_buf(), state.generation);
+        let disk = self.clone();
+        let path = path.to_path_buf();
+        let generation = state.generation;
         Ok(Box::new(FileLock { disk, path, generation }))
     }
 }

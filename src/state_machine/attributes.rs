@@ -57,7 +57,8 @@ impl Encode for AttributeTable {
 impl AttributeTable {
     /// Makes all changes, or none if the result would be too large.
     pub(super) fn apply(&mut self, changes: &AttributeChanges) -> CommandResponse {
-        let (mut bytes, mut existed) = (self.bytes, false);
+        let mut bytes = self.bytes;
+        let mut existed = false;
         for (key, value) in changes {
             let old = self.by_key.get(key);
             existed |= old.is_some();

@@ -81,7 +81,8 @@ impl BackupHead {
     pub(crate) fn encode(&self, format: Format) -> Result<(SnapshotMetadata, Bytes)> {
         check_counter("index", self.applied.get())?;
         check_counter("revision", self.revision.get())?;
-        let (index, term) = (self.applied, Term::new(1));
+        let index = self.applied;
+        let term = Term::new(1);
         let metadata = SnapshotMetadata { index, term, ..SnapshotMetadata::default() };
         let mut state = StateMachine::new(Genesis { format, metadata, ..Genesis::default() }).state;
         let now = u64::try_from(self.clock.as_millis()).ok().filter(|now| *now <= MAX_CLOCK_MS);
@@ -126,7 +127,8 @@ fn check_counter(name: &str, value: u64) -> Result<()> {
 /// use quorate::backup::{BackupHead, BackupLease};
 /// use quorate::{Bytes, LeaseId, Revision};
 ///
-/// let (mut head, ttl) = (BackupHead::new(Revision::new(1)), Duration::from_secs(60));
+/// let mut head = BackupHead::new(Revision::new(1));
+/// let ttl = Duration::from_secs(60);
 /// head.leases.insert(LeaseId::new(7), BackupLease { ttl, remaining: ttl, scope: Bytes::new() });
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,7 +144,8 @@ pub struct BackupLease {
 impl BackupLease {
     fn to_lease(&self, id: LeaseId, granted_at: Index, now: u64) -> Result<Lease> {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (ttl, remaining) = (millis(self.ttl), millis(self.remaining));
+        let ttl = millis(self.ttl);
+        let remaining = millis(self.remaining);
         if id.get() == 0 || !(1..=MAX_TTL_MS).contains(&ttl) || remaining > ttl {
             return Err(Error::invalid(format!(
                 "lease {id} has {remaining} of {ttl} ms left: it needs an id, and a TTL of 1 to \
@@ -220,7 +223,8 @@ impl BackupVersion {
         let Self { ref key, ref value, create_revision: create, version, lease, .. } = *self;
         let position = (self.mod_revision, self.sub_revision);
         let fail = |kind, problem: &str| {
-            let (key, main) = (key[..key.len().min(100)].escape_ascii(), self.mod_revision);
+            let key = key[..key.len().min(100)].escape_ascii();
+            let main = self.mod_revision;
             Err(Error::new(kind, format!("the version of \"{key}\" at revision {main} {problem}")))
         };
         check_counter("version", version)?;

@@ -84,7 +84,8 @@ impl ClientOrigins {
             self.evict(name);
         }
         // A slice would keep the whole message that contained the command.
-        let (name, responses) = (Bytes::copy_from_slice(name), ResponseSlots::new(0));
+        let name = Bytes::copy_from_slice(name);
+        let responses = ResponseSlots::new(0);
         self.by_id.insert(index, ClientOrigin { name, last_use: index, responses });
         CommandResponse::OriginOpened(index)
     }

@@ -200,7 +200,8 @@ impl StateMachine {
         max_changes: usize,
         change: impl FnOnce(&mut JobStep<'_, '_>) -> T,
     ) -> T {
-        let (leases, mut detached) = (&mut self.state.leases, Vec::new());
+        let leases = &mut self.state.leases;
+        let mut detached = Vec::new();
         let jobs = &mut JobContext { index: &mut self.jobs, now: leases.clock().now };
         let step = &mut ChangeStep::new(&mut self.mvcc, leases, &mut detached, max_changes);
         change(&mut JobStep::new(step, jobs))
@@ -213,7 +214,8 @@ impl StateMachine {
     /// The response does not contain a lease with too many keys for one entry. When a later entry
     /// has deleted this lease, its response is [`CommandResponse::Revoked`].
     fn tick(&mut self, entry: &Entry, advance: u64) -> Result<CommandResponse> {
-        let (mut expired, written) = (Vec::new(), self.mvcc.written());
+        let mut expired = Vec::new();
+        let written = self.mvcc.written();
         for lease in self.state.leases.tick(entry.term, advance, self.limits.max_changes) {
             let source = CommandSource::ExpiredLease(lease);
             let command = LargeCommand::EndLease { lease, has_expired: true };
@@ -271,7 +273,8 @@ impl StateMachine {
         let Some(command) = self.unfinished.take() else {
             return Ok(AppliedEntry::new(None, CommandResponse::Empty));
         };
-        let (origin, client) = (command.origin, command.client);
+        let origin = command.origin;
+        let client = command.client;
         let response = self.run_step(command, index)?;
         if let Some(origin) = &origin {
             self.state.windows.record(origin, &response);

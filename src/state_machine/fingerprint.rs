@@ -55,7 +55,9 @@ mod tests {
             |it| drop(it.mvcc.compact(Revision::new(2))),
             |it| drop(it.state.attributes.apply(&[(Bytes::from("a"), Some(Bytes::new()))].into())),
             |it| {
-                let (id, index, term) = (LeaseId::new(1), Index::new(1), Term::new(1));
+                let id = LeaseId::new(1);
+                let index = Index::new(1);
+                let term = Term::new(1);
                 it.state.leases.grant(id, index, 1, b"", b"", term).unwrap();
             },
         ];

@@ -273,7 +273,8 @@ impl LeaseTable {
         let expired = self.by_expiry.iter().take_while(|(until, _)| *until < self.clock.now);
         let ended = self.processes.ended_leases(self.clock.now);
         let ended = ended.filter(|id| self.is_alive(&self.by_id[id]));
-        let (mut to_delete, mut keys) = (Vec::new(), 0);
+        let mut to_delete = Vec::new();
+        let mut keys = 0;
         let max_leases = if self.is_expiry_paused { 0 } else { MAX_EXPIRED };
         for id in expired.map(|(_, id)| *id).chain(ended).take(max_leases) {
             keys += self.by_id[&id].keys.len();

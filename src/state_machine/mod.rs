@@ -251,7 +251,8 @@ impl fmt::Debug for StateMachine {
 impl StateMachine {
     /// Creates the initial state: an empty store at revision 1.
     pub fn new(genesis: Genesis) -> Self {
-        let (members, windows) = (Membership::from_genesis(&genesis), DedupWindows::default());
+        let members = Membership::from_genesis(&genesis);
+        let windows = DedupWindows::default();
         let Genesis { format, cluster, metadata, .. } = genesis;
         let (leases, attributes, clients) = Default::default();
         let state = MachineState {
@@ -436,7 +437,8 @@ impl StateMachine {
     }
 
     fn set_applied(&mut self, index: Index, term: Term) {
-        (self.state.metadata.index, self.state.metadata.term) = (index, term);
+        self.state.metadata.index = index;
+        self.state.metadata.term = term;
     }
 
     pub fn format(&self) -> Format {
@@ -464,7 +466,8 @@ impl StateMachine {
     }
 
     pub fn tick_demand(&self) -> TickDemand {
-        let (leases, deadline) = (&self.state.leases, self.jobs.first_deadline());
+        let leases = &self.state.leases;
+        let deadline = self.jobs.first_deadline();
         // A tick changes no job while a command is unfinished.
         let job_due =
             deadline.filter(|_| self.unfinished.is_none()).map(|it| it.0.saturating_add(1));

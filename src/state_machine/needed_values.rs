@@ -24,7 +24,8 @@ impl StateMachine {
         // `apply` reports an entry that cannot be decoded.
         let Ok((_, command)) = decode_command(entry.data.clone()) else { return Vec::new() };
         let Self { mvcc, state, values, unfinished, .. } = self;
-        let (view, max_keys) = (&mvcc.view(), self.limits.max_changes * KEYS_PER_CHANGE);
+        let view = &mvcc.view();
+        let max_keys = self.limits.max_changes * KEYS_PER_CHANGE;
         match (command, unfinished) {
             (Command::Put(put), None) => values.want_kept(&put, view),
             (command @ Command::Txn(_), None) if !command.needed_values().is_empty() => {
@@ -131,7 +132,9 @@ impl StubSearch {
 
     /// Examines a few thousand keys, and returns their stubs, up to a full batch.
     pub fn step(&mut self, mvcc: &Mvcc) -> Vec<KeyValue> {
-        let (mut stubs, mut keys, mut bytes) = (Vec::new(), 0, 0);
+        let mut stubs = Vec::new();
+        let mut keys = 0;
+        let mut bytes = 0;
         while keys < STEP_KEYS
             && let Some(range) = self.ranges.last()
         {

@@ -142,7 +142,9 @@ impl<'a> ReservedKey<'a> {
     pub fn parse(key: &'a [u8]) -> Option<Self> {
         let prefix_len = reserved_prefix_len(key)?;
         let mut parts = key[prefix_len..].splitn(3, |byte| *byte == b'/');
-        let (kind, name, rest) = (parts.next()?, parts.next()?, parts.next()?);
+        let kind = parts.next()?;
+        let name = parts.next()?;
+        let rest = parts.next()?;
         let kind = *ReservedKind::ALL.iter().find(|it| it.name() == kind)?;
         Some(Self {
             scope: &key[..prefix_len - RESERVED_MARKER.len()],

@@ -103,7 +103,8 @@ impl StateSnapshot {
         clients: &ClientOrigins,
         unfinished: Option<&CommandProgress>,
     ) -> Self {
-        let (state, history) = (&machine.state, machine.mvcc.pin_history());
+        let state = &machine.state;
+        let history = machine.mvcc.pin_history();
         let mut head = BytesMut::new();
         // The fields of `MachineState`, in order.
         state.cluster.encode_to(&mut head);
@@ -226,7 +227,8 @@ pub fn encode_sections<I: Iterator<Item = Result<Record>>>(
     head: &[u8],
     records: I,
 ) -> impl Iterator<Item = Result<Section>> + use<I> {
-    let (mut records, mut buffer) = (Some(records), BytesMut::new());
+    let mut records = Some(records);
+    let mut buffer = BytesMut::new();
     codec::put_bytes(&mut buffer, head);
     std::iter::from_fn(move || {
         while buffer.len() < MAX_SECTION_BYTES
@@ -235,7 +237,8 @@ pub fn encode_sections<I: Iterator<Item = Result<Record>>>(
             match rest.next() {
                 Some(Ok(record)) => codec::put_bytes(&mut buffer, record.as_bytes()),
                 Some(Err(error)) => {
-                    (records, buffer) = (None, BytesMut::new());
+                    records = None;
+                    buffer = BytesMut::new();
                     return Some(Err(error));
                 }
                 None => {
@@ -310,7 +313,8 @@ pub(super) fn restore(
 
 /// Attaches the keys to their leases, and returns the index of the jobs.
 fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
-    let (mut jobs, mut is_consistent) = (JobIndex::default(), true);
+    let mut jobs = JobIndex::default();
+    let mut is_consistent = true;
     let is_job = |key: &[u8]| matches!(JobKey::parse(key), Some((_, JobPart::State(_))));
     let is_indexed = |record: &Record| record.lease().get() != 0 || is_job(record.key());
     mvcc.for_each_live(is_indexed, |kv| {
@@ -325,8 +329,8 @@ fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
     let malformed = |cause: Malformed| damaged("cannot decode the head").because(cause);
     let mut reader = ByteReader::new(bytes);
     let number = reader.u8("format").map_err(malformed)?;
-    let (format, fields) =
-        (Format::readable(number.into(), "the state snapshot")?, reader.into_rest());
+    let format = Format::readable(number.into(), "the state snapshot")?;
+    let fields = reader.into_rest();
     #[cfg(any(test, feature = "internals"))]
     let fields = crate::format::trial::convert_head(fields, format);
     let mut reader = ByteReader::new(fields);

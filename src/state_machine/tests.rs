@@ -84,7 +84,8 @@ fn key() -> impl Strategy<Value = Bytes> {
 fn put_command() -> impl Strategy<Value = Command> {
     let fields = (key(), any::<[u8; 2]>(), 0_u64..10, any::<bool>());
     fields.prop_map(|(key, value, lease, prev)| {
-        let (value, lease) = (Bytes::copy_from_slice(&value), LeaseId::new(lease / 9));
+        let value = Bytes::copy_from_slice(&value);
+        let lease = LeaseId::new(lease / 9);
         Command::Put(PutCommand { lease, prev, ..PutCommand::new(key, value) })
     })
 }
@@ -102,7 +103,8 @@ fn enqueue(id: Bytes, delay: u64) -> Command {
 }
 
 fn claim(lease: u64) -> Command {
-    let (queue, lease) = (ReservedKind::Queue.directory(b"q").unwrap(), LeaseId::new(lease));
+    let queue = ReservedKind::Queue.directory(b"q").unwrap();
+    let lease = LeaseId::new(lease);
     Command::Claim(ClaimCommand {
         queue,
         lease,
@@ -115,7 +117,8 @@ fn claim(lease: u64) -> Command {
 /// Returns a state machine whose clock is current, with the lease 1.
 fn ticked_machine() -> StateMachine {
     let mut machine = StateMachine::new(genesis());
-    let (id, (index, term)) = (LeaseId::new(1), machine.applied());
+    let id = LeaseId::new(1);
+    let (index, term) = machine.applied();
     machine.state.leases.tick(term, 0, 0);
     machine.state.leases.grant(id, index, 1000, b"", b"", term).unwrap();
     machine
@@ -146,7 +149,9 @@ fn proposals() -> impl Strategy<Value = Vec<Proposal>> {
         let propose = |(node, command, reboot, gap, behind): (u64, _, u64, u64, u64)| {
             let (boot, sequence, watermark) = &mut last[usize::try_from(node).unwrap() - 1];
             if reboot == 0 {
-                (*boot, *sequence, *watermark) = (*boot + 1, 0, 1);
+                *boot = *boot + 1;
+                *sequence = 0;
+                *watermark = 1;
             }
             *sequence += gap;
             *watermark = (*watermark).max(sequence.saturating_sub(behind));
@@ -195,7 +200,8 @@ impl ExactlyOnceModel {
     fn admits(&mut self, origin: &Origin) -> bool {
         let node = usize::try_from(origin.node.get()).unwrap();
         if origin.boot.get() > self.boots[node] {
-            (self.boots[node], self.watermarks[node]) = (origin.boot.get(), 0);
+            self.boots[node] = origin.boot.get();
+            self.watermarks[node] = 0;
         }
         if origin.boot.get() < self.boots[node] {
             return false;
@@ -227,8 +233,8 @@ proptest! {
     /// The stores must be equal.
     #[test]
     fn each_proposal_is_applied_at_most_once(log in log()) {
-        let (mut machine, mut expected_machine) =
-            (ticked_machine(), ticked_machine());
+        let mut machine = ticked_machine();
+        let mut expected_machine = ticked_machine();
         let mut model = ExactlyOnceModel::default();
         let mut outcomes = std::collections::BTreeMap::new();
         for (at, proposal) in log.iter().enumerate() {
@@ -273,7 +279,8 @@ proptest! {
         for proposal in before {
             apply(&mut machine, proposal);
         }
-        let (snapshot, hash) = (machine.snapshot(), machine.hash());
+        let snapshot = machine.snapshot();
+        let hash = machine.hash();
         let outcomes: Vec<_> = after.iter().map(|entry| apply(&mut machine, entry)).collect();
         prop_assert_eq!(snapshot.hash(), hash, "later entries do not change a snapshot");
 
@@ -291,8 +298,8 @@ proptest! {
         log in log(),
         gc_steps in proptest::collection::vec(0_usize..4, 1..20),
     ) {
-        let (mut without_gc, mut with_gc) =
-            (ticked_machine(), ticked_machine());
+        let mut without_gc = ticked_machine();
+        let mut with_gc = ticked_machine();
         for (proposal, work) in log.iter().zip(gc_steps.iter().cycle()) {
             prop_assert_eq!(apply(&mut without_gc, proposal), apply(&mut with_gc, proposal));
             with_gc.collect_garbage(GcLimits {
@@ -320,7 +327,8 @@ proptest! {
             let sections = bytes.map(|bytes| Ok(Section { kind: 1, bytes }));
             StateMachine::restore(sections, machine.snapshot().metadata())
         };
-        let (at, mut flipped) = (bit.index(good.len() * 8), good.to_vec());
+        let at = bit.index(good.len() * 8);
+        let mut flipped = good.to_vec();
         flipped[at / 8] ^= 1 << (at % 8);
         if let Ok(restored) = restore(&[&flipped]) {
             prop_assert_eq!(to_bytes(&restored), flipped);
@@ -359,7 +367,8 @@ proptest! {
         for (at, (kind, key, lease)) in steps.into_iter().enumerate() {
             let lease = LeaseId::new(lease / 2);
             let one = || PutCommand { lease, ..PutCommand::new(key.clone(), key.clone()) };
-            let (range, operator) = (KeyRange::key(key.clone()), CompareOperator::Equal);
+            let range = KeyRange::key(key.clone());
+            let operator = CompareOperator::Equal;
             let absent = CompareCondition {
                 range: range.clone(),
                 operator,
@@ -396,7 +405,8 @@ proptest! {
 }
 
 fn put(sequence: u64, value: Vec<u8>) -> Proposal {
-    let (key, value) = (Bytes::from(format!("key{sequence:05}")), Bytes::from(value));
+    let key = Bytes::from(format!("key{sequence:05}"));
+    let value = Bytes::from(value);
     let command = Command::Put(PutCommand::new(key, value));
     Proposal { origin: origin(1, 1, sequence, 1), command }
 }
@@ -418,7 +428,9 @@ fn full_state() -> StateMachine {
         scope: scope.into(),
         process: (lease == 8).then_some(0),
     };
-    let (lease, granted_at, scope) = (LeaseId::new(6), Index::default(), Bytes::new());
+    let lease = LeaseId::new(6);
+    let granted_at = Index::default();
+    let scope = Bytes::new();
     let compact = |revision| Command::Compact { revision: Revision::new(revision) };
     let announce = |address: &str| {
         Command::Announce(Box::new(Announcement {
@@ -473,7 +485,8 @@ fn full_state() -> StateMachine {
         auto_leave: true,
     };
     let index = machine.applied().0.next();
-    let (term, data) = (Term::new(8), Bytes::new());
+    let term = Term::new(8);
+    let data = Bytes::new();
     machine.apply_conf(&Entry { index, term, kind: EntryKind::ConfChange, data }, conf).unwrap();
     machine
 }

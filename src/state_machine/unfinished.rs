@@ -257,7 +257,9 @@ impl<'a> ChangeStep<'a> {
         detached: &'a mut Vec<KeyValue>,
         max_changes: usize,
     ) -> Self {
-        let (write, left, max_keys) = (mvcc.begin(), max_changes, max_changes * KEYS_PER_CHANGE);
+        let write = mvcc.begin();
+        let left = max_changes;
+        let max_keys = max_changes * KEYS_PER_CHANGE;
         Self {
             write,
             leases,
@@ -305,7 +307,8 @@ impl<'a> ChangeStep<'a> {
 
     /// Runs a read of a transaction, or defers it if the entry cannot examine that many keys.
     pub(super) fn read(&mut self, query: Query) -> Result<OpCommandResponse> {
-        let (revision, view) = (self.write.revision(), self.write.view());
+        let revision = self.write.revision();
+        let view = self.write.view();
         let page = match query.range.single() {
             Some(_) => Some(view.query(&query)?),
             None => query.step(&mut RangeScan::default(), &view, &mut self.reads_left)?,

@@ -76,7 +76,8 @@ impl LockedDirs {
 
     /// Returns a pattern for the files that were set aside in each directory, and their total size.
     pub fn set_aside_files(&self) -> (Vec<String>, u64) {
-        let (mut patterns, mut bytes) = (Vec::new(), 0);
+        let mut patterns = Vec::new();
+        let mut bytes = 0;
         for dir in self.directories() {
             let mut names = list(&*self.vfs, dir).unwrap_or_default();
             names.retain(|name| aside_cluster(name).is_some());
@@ -99,7 +100,8 @@ impl LockedDirs {
 
     /// Completes [`set_aside`](Self::set_aside), if it has begun.
     pub(super) fn finish_setting_aside(&self) -> Result<()> {
-        let (vfs, data_dir) = (&*self.vfs, &self.options.data_dir);
+        let vfs = &*self.vfs;
+        let data_dir = &self.options.data_dir;
         let names = list(vfs, data_dir)?;
         let cluster = names.iter().find_map(|name| name.strip_prefix(SETTING_ASIDE_PREFIX));
         let Some(suffix) = cluster.map(aside_suffix) else { return Ok(()) };
@@ -108,7 +110,8 @@ impl LockedDirs {
         for dir in self.directories() {
             for name in list(vfs, dir)? {
                 if name == IDENTITY_FILE || is_data_file(&name) {
-                    let (from, to) = (dir.join(&name), dir.join(format!("{name}{suffix}")));
+                    let from = dir.join(&name);
+                    let to = dir.join(format!("{name}{suffix}"));
                     vfs.rename(&from, &to).map_err(io_context("rename", &from))?;
                 }
             }
@@ -136,7 +139,8 @@ impl LockedDirs {
     }
 
     fn create_mark(&self, name: &str) -> Result<()> {
-        let (dir, path) = (&self.options.data_dir, self.options.data_dir.join(name));
+        let dir = &self.options.data_dir;
+        let path = self.options.data_dir.join(name);
         let mode = if self.has_mark(name)? { OpenMode::Write } else { OpenMode::Create };
         let file = self.vfs.open(&path, mode).map_err(io_context("create", &path))?;
         file.sync().map_err(io_context("sync", &path))?;

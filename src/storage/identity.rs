@@ -67,7 +67,8 @@ pub(super) fn read(vfs: &dyn Vfs, data_dir: &Path) -> Result<Option<IdentityFile
 
 /// Replaces the identity file durably and atomically.
 pub(super) fn write(vfs: &dyn Vfs, data_dir: &Path, identity: &IdentityFile) -> Result<()> {
-    let (path, tmp) = (data_dir.join(IDENTITY_FILE), data_dir.join(IDENTITY_TMP));
+    let path = data_dir.join(IDENTITY_FILE);
+    let tmp = data_dir.join(IDENTITY_TMP);
     let file = vfs.open(&tmp, OpenMode::Create).map_err(io_context("create", &tmp))?;
     file.write_at(0, &encode(identity)).map_err(io_context("write", &tmp))?;
     file.sync().map_err(io_context("sync", &tmp))?;

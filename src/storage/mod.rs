@@ -344,7 +344,8 @@ impl LockedDirs {
         bootstrap: Bootstrap<'_>,
         receiver: &mut dyn StateReceiver,
     ) -> Result<OpenedStorage> {
-        let (vfs, dir) = (&*self.vfs, &self.options.data_dir);
+        let vfs = &*self.vfs;
+        let dir = &self.options.data_dir;
         if self.identity()?.is_some() {
             let text = format!("data has appeared in {}: open the node again", dir.display());
             return Err(Error::new(ErrorKind::Foreign, text));
@@ -388,7 +389,8 @@ impl LockedDirs {
         read_ahead: ReadAhead,
     ) -> Result<OpenedStorage> {
         let identity = self.options.data_dir.join(identity::IDENTITY_FILE);
-        let (vfs, wal_dir) = (&*self.vfs, &self.options.wal_dir);
+        let vfs = &*self.vfs;
+        let wal_dir = &self.options.wal_dir;
         if wal::list(vfs, wal_dir)?.is_empty() {
             let text = format!("{} contains no log segment", wal_dir.display());
             return Err(Error::corrupt(format!("{text}, but {} exists", identity.display())));
@@ -405,7 +407,8 @@ impl LockedDirs {
         vfs.create_dir(&self.snapshot_dir).map_err(io_context("create", &self.snapshot_dir))?;
         let spares = self.remove_leftovers(|_| false)?;
         log.make_durable(vfs)?;
-        let (mut first, mut entries) = (Some(restored), None);
+        let mut first = Some(restored);
+        let mut entries = None;
         let mut restore = |key| {
             if let Some(restored) = first.take().filter(|_| key == newest) {
                 return restored;
@@ -449,9 +452,11 @@ impl LockedDirs {
         receiver: &mut dyn StateReceiver,
         read_ahead: ReadAhead,
     ) -> Result<RecoveredState> {
-        let (vfs, dir) = (&*self.vfs, &*self.options.wal_dir);
+        let vfs = &*self.vfs;
+        let dir = &*self.options.wal_dir;
         let covered = snapshot.map_or(Index::default(), |snapshot| snapshot.index);
-        let (mut log, mut restored) = (None, None);
+        let mut log = None;
+        let mut restored = None;
         read_ahead(
             &mut |pass_on| log = Some(wal::recover(vfs, dir, owner, covered, pass_on)),
             &mut |entries| {
@@ -520,7 +525,8 @@ impl LockedDirs {
     }
 
     fn wal_config(&self, owner: Identity) -> WalConfig {
-        let (vfs, dir) = (Arc::clone(&self.vfs), self.options.wal_dir.clone());
+        let vfs = Arc::clone(&self.vfs);
+        let dir = self.options.wal_dir.clone();
         WalConfig {
             format: self.format().clone(),
             vfs,

@@ -137,7 +137,8 @@ impl SectorWriter {
     ///
     /// `partial` is the content between the start of the sector and `position`.
     pub fn new(position: u64, owner: SectorOwner, partial: &[u8]) -> Self {
-        let (base, buf) = (start_of(position), partial.to_vec());
+        let base = start_of(position);
+        let buf = partial.to_vec();
         Self { base, owner, synced_end: position, buf, unpadded_len: 0 }
     }
 

@@ -198,8 +198,8 @@ fn a_newer_format_is_refused_as_such() {
                 let crc = crate::codec::checksum(0, &bytes[..20]);
                 bytes[20..24].copy_from_slice(&crc.to_le_bytes());
             } else {
-                let (content, owner) =
-                    (&bytes[..sector::CONTENT_BYTES], sector::SectorOwner::default());
+                let content = &bytes[..sector::CONTENT_BYTES];
+                let owner = sector::SectorOwner::default();
                 let sector = sector::encode(content, 0, owner, 0);
                 bytes[..sector::SECTOR_BYTES].copy_from_slice(&sector);
             }
@@ -214,7 +214,8 @@ fn a_newer_format_is_refused_as_such() {
 
 #[test]
 fn another_incarnation_of_a_member_is_foreign() {
-    let (memory, other) = (MemoryDisk::new(), MemoryDisk::new());
+    let memory = MemoryDisk::new();
+    let other = MemoryDisk::new();
     drop(open_in(&memory).unwrap());
     let bootstrap = Bootstrap { incarnation: Incarnation::new(9), ..test_bootstrap() };
     drop(open(Arc::new(other.clone()), options(Path::new("data")), bootstrap).unwrap());

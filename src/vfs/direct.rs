@@ -34,7 +34,8 @@ impl VfsFile for DirectFile {
         let len = (skipped + buf.len()).next_multiple_of(ALIGNMENT);
         let mut memory = vec![0; len + ALIGNMENT];
         let padding = memory.as_ptr().addr().wrapping_neg() % ALIGNMENT;
-        let (aligned, mut done) = (&mut memory[padding..][..len], 0);
+        let aligned = &mut memory[padding..][..len];
+        let mut done = 0;
         // Only the end of the file makes a read end within a sector.
         while done < len && done.is_multiple_of(ALIGNMENT) {
             match retry_on_intr(|| pread(&self.0, &mut aligned[done..], start + done as u64))? {
@@ -67,7 +68,8 @@ mod tests {
     #[test]
     fn reads_of_any_offset_and_length_return_the_content() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, disk) = (dir.path().join("file"), Disk::new());
+        let path = dir.path().join("file");
+        let disk = Disk::new();
         let content: Vec<u8> = (0..=250).cycle().take(9_000).collect();
         disk.open(&path, OpenMode::Create).unwrap().write_at(0, &content).unwrap();
         let file = disk.open_direct(&path).unwrap();

@@ -303,7 +303,8 @@ impl VfsFile for DiskFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let (mut rest, mut offset) = (bytes, offset);
+        let mut rest = bytes;
+        let mut offset = offset;
         while !rest.is_empty() {
             match write_part(&self.0, offset, rest) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),

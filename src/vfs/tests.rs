@@ -323,7 +323,8 @@ fn check_against_model(vfs: &dyn Vfs, dir: &Path) {
             }
             _ => {
                 let Some(bytes) = map.get_mut(&path) else { continue };
-                let (offset, len) = (rng.position(3000), rng.position(1500));
+                let offset = rng.position(3000);
+                let len = rng.position(1500);
                 let data = vec![rng.number().to_le_bytes()[0]; len];
                 let file = vfs.open(&path, OpenMode::Write).unwrap();
                 file.write_at(offset as u64, &data).unwrap();

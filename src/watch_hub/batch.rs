@@ -17,7 +17,9 @@ pub(super) fn take_batch(
     let revision_at = |index: usize| buffer.get(index).map(Event::revision);
     // The number of events whose revisions have been read completely.
     let whole = buffer.partition_point(|event| event.revision() < next);
-    let (mut upto, mut len, mut fragment) = (previous_revision(next), whole, false);
+    let mut upto = previous_revision(next);
+    let mut len = whole;
+    let mut fragment = false;
     if let Some(bytes) = fragment_bytes {
         let fitting = count_fitting(buffer, bytes.get());
         if let Some(cut) = revision_at(fitting) {

@@ -398,7 +398,9 @@ impl WatchCursor {
 
     /// Reads the next events, or takes them from the group's cached read.
     fn read_changes(&mut self, waker: Option<&Waker>) -> Result<(), NoPage> {
-        let (from, filter, include_prev) = (self.position, self.filter, self.include_prev);
+        let from = self.position;
+        let filter = self.filter;
+        let include_prev = self.include_prev;
         if !self.is_loading
             && let Some(read) = self.group.cached_read(from, filter, include_prev)
         {
@@ -430,7 +432,8 @@ impl WatchCursor {
     /// Takes the next batch out of the buffer.
     fn take_batch(&mut self) -> Option<CursorOutput> {
         let batch = if self.sends_pages && !self.buffer.is_empty() {
-            let (upto, fragment) = (previous_revision(self.position.0), self.position.1 > 0);
+            let upto = previous_revision(self.position.0);
+            let fragment = self.position.1 > 0;
             CursorOutput::Events { events: std::mem::take(&mut self.buffer), upto, fragment }
         } else {
             take_batch(&mut self.buffer, self.position.0, self.slot.fragment_bytes)?

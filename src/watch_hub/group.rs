@@ -276,7 +276,8 @@ impl NotifierQueue {
     pub fn wait(&self, waker: &Waker) -> bool {
         let waker = waker.clone();
         let mut state = self.state.lock();
-        let (is_empty, previous) = (state.ids.is_empty(), state.waker.replace(waker));
+        let is_empty = state.ids.is_empty();
+        let previous = state.waker.replace(waker);
         drop((state, previous));
         is_empty
     }
@@ -467,7 +468,8 @@ impl WatchGroup {
         } else if cursor <= self.newest() {
             return IdleOutcome::Unread(cursor.max(slot.cursor()));
         } else {
-            let (index, idle_count) = (slot.index(), state.idle_count());
+            let index = slot.index();
+            let idle_count = state.idle_count();
             state.swap(index, idle_count);
             state.idle_count += 1;
             slot.set_idle(true);

@@ -285,7 +285,8 @@ impl WatchHub {
         self.epoch.fetch_add(1, Ordering::SeqCst);
         let mut wakers = std::mem::take(&mut state.ended);
         state.notify_where(|_| true, &mut wakers);
-        (state.ended, state.matcher) = (wakers, Matcher::default());
+        state.ended = wakers;
+        state.matcher = Matcher::default();
         state.notify_queue.clear();
         let published = self.reader.revision();
         state.next_position = (published.next(), 0);
@@ -333,7 +334,8 @@ impl WatchHub {
     /// Records the next changes in the groups that they concern. Returns how many it has examined.
     fn match_records(&self, state: &mut WatchHubState, max: usize) -> usize {
         let WatchHubState { matcher, next_position, notify_queue, .. } = state;
-        let (from, mut examined) = (*next_position, 0);
+        let from = *next_position;
+        let mut examined = 0;
         let replayed = self.reader.replay(from, max, |record| {
             examined += 1;
             matcher.for_each_match(record.key(), &mut |group: &SharedWatchGroup| {

@@ -78,7 +78,8 @@ impl WatchScriptRunner {
         let mvcc = Mvcc::new();
         let watch_hub = Arc::new(WatchHub::new(mvcc.reader()));
         watch_hub.set_leader(true, false);
-        let (cursors, notified) = (BTreeMap::new(), NotifiedNames::default());
+        let cursors = BTreeMap::new();
+        let notified = NotifiedNames::default();
         Self { watch_hub, mvcc, other: None, cursors, notified, now: Instant::default() }
     }
 
@@ -150,8 +151,8 @@ impl WatchScriptRunner {
         let fragment_bytes = number(args, "fragment")?.map(usize::try_from).transpose()?;
         let fragment_bytes = fragment_bytes.and_then(NonZeroUsize::new);
         let from = number(args, "from")?.map(Revision::new);
-        let (include_prev, needs_leader) =
-            (args.take_key("prev").is_some(), args.take_key("leader").is_some());
+        let include_prev = args.take_key("prev").is_some();
+        let needs_leader = args.take_key("leader").is_some();
         let words: Vec<&str> = std::iter::from_fn(|| args.next_pos()).collect();
         let (name, words) = words.split_first().ok_or("missing argument: watcher name")?;
         let spec = WatchSpec {
@@ -169,7 +170,8 @@ impl WatchScriptRunner {
             sends_pages: false,
         };
         let cursor = self.watch_hub.open_cursor(&spec, Notifier::Own(Box::default()));
-        let (created, next) = (cursor.created_revision(), cursor.next_revision());
+        let created = cursor.created_revision();
+        let next = cursor.next_revision();
         self.cursors.insert((*name).to_owned(), cursor);
         Ok(format!("{name} is created at revision {created} and starts at {next}\n"))
     }
@@ -213,7 +215,8 @@ impl WatchScriptRunner {
 
     /// Returns a store with the content of this one, as another member would receive it.
     fn copy_store(&self) -> WatchScriptResult<Mvcc> {
-        let (pin, compacted) = (self.mvcc.pin_history(), self.mvcc.compacted());
+        let pin = self.mvcc.pin_history();
+        let compacted = self.mvcc.compacted();
         let records: Vec<_> = pin.records().map(|record| record.as_bytes().to_vec()).collect();
         let mut pages = RecordPages::default();
         let records =

@@ -239,7 +239,8 @@ fn calls_within_the_access_succeed(via: Via) {
 
 fn a_lease_gives_no_access_to_other_keys(via: Via) {
     let (cluster, store) = open_restricted(via);
-    let (whole, foreign) = (cluster.store_at(0), LeaseId::new(7));
+    let whole = cluster.store_at(0);
+    let foreign = LeaseId::new(7);
     whole.grant(TTL).id(foreign).wait().unwrap();
     whole.put("no/secret", "").lease(foreign).wait().unwrap();
     let put = || Op::put("rw/k", "").lease(foreign);
@@ -306,7 +307,8 @@ fn a_write_depends_on_an_attribute(via: Via) {
 /// Connects a client with access to `rw/`, and returns it with a function that changes its access.
 fn client_with_changing_access(cluster: &LocalCluster) -> (Store, impl Fn(Access) + use<>) {
     let access = Arc::new(Mutex::new(Access::none().read_write(prefix("rw/"))));
-    let (server, current) = (cluster.at(0).client_server(), Arc::clone(&access));
+    let server = cluster.at(0).client_server();
+    let current = Arc::clone(&access);
     let connector = LocalConnector::new(move || server.accept("worker", current.lock().clone()));
     let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
     (client, move |changed| {
@@ -320,10 +322,11 @@ fn client_with_changing_access(cluster: &LocalCluster) -> (Store, impl Fn(Access
 fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
     for lost in [Access::none(), Access::none().only_while("roles", Some(Bytes::from("old")))] {
         let (cluster, _) = open_restricted(Via::Node);
-        let ((client, set_access), whole) =
-            (client_with_changing_access(&cluster), cluster.store_at(0).scoped("rw/"));
+        let (client, set_access) = client_with_changing_access(&cluster);
+        let whole = cluster.store_at(0).scoped("rw/");
         let count = || whole.range(..).wait().unwrap().count;
-        let (session, before) = (client.session(TTL).wait().unwrap(), count());
+        let session = client.session(TTL).wait().unwrap();
+        let before = count();
         let data = client.put("rw/data", "").lease(session.lease()).wait().unwrap().header;
         let guard = client.scoped("rw/").lock("l").acquire(&session).wait().unwrap();
         let dropped = client.scoped("rw/").election("e").campaign(&session, "v").wait().unwrap();
@@ -355,7 +358,8 @@ fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
 #[test]
 fn a_client_neither_releases_nor_takes_over_the_lease_of_another_party() {
     let (cluster, client) = open_restricted(Via::Client);
-    let (whole, lease) = (cluster.store_at(0), LeaseId::new(7));
+    let whole = cluster.store_at(0);
+    let lease = LeaseId::new(7);
     whole.grant(TTL).id(lease).wait().unwrap();
     let held = whole.lock("no/l").acquire_with_lease(lease).wait().unwrap();
     let release = |lease| {

@@ -57,7 +57,8 @@ impl Read for UnreadBackup {
 #[test]
 fn each_administrative_request_needs_the_right() {
     for (_dir, node) in [empty_node(), founded_node()] {
-        let (admin, mut backup) = (admin(&node, Access::all()), Vec::new());
+        let admin = admin(&node, Access::all());
+        let mut backup = Vec::new();
         let before = admin.summary().unwrap();
         let results = [
             admin.backup(&mut backup),
@@ -80,7 +81,8 @@ fn each_administrative_request_needs_the_right() {
 fn only_an_administrator_revokes_the_sessions_of_others() -> Result<()> {
     let (_dir, node) = founded_node();
     let client = |name, access| connect(connector(&node, name, access)).wait();
-    let (worker, other) = (client("worker", Access::all())?, client("other", Access::all())?);
+    let worker = client("worker", Access::all())?;
+    let other = client("other", Access::all())?;
     let operator = client("operator", Access::all().administration())?;
     for owner in [&worker, &node.store()] {
         let lease = owner.grant(TIMEOUT * 9).wait()?.id;
@@ -94,13 +96,15 @@ fn only_an_administrator_revokes_the_sessions_of_others() -> Result<()> {
 
 #[test]
 fn a_broken_upload_changes_nothing_and_an_intact_one_founds_a_cluster() -> Result<()> {
-    let ((_old_dir, old), (dir, new)) = (founded_node(), empty_node());
+    let (_old_dir, old) = founded_node();
+    let (dir, new) = empty_node();
     (0..4)
         .try_for_each(|key| old.store().put([key].to_vec(), vec![key; 900_000]).wait().map(drop))?;
     let [old_admin, new_admin] = [&old, &new].map(|it| admin(it, Access::none().administration()));
     let mut backup = Vec::new();
     old_admin.backup(&mut backup)?;
-    let (bytes, mut damaged) = (backup.len() as u64, backup.clone());
+    let bytes = backup.len() as u64;
+    let mut damaged = backup.clone();
     damaged[2_000_000] ^= 1;
     assert!(old_admin.found_from(UnreadBackup, bytes).unwrap_err().is_cluster_exists());
     assert!(new_admin.found_from(UnreadBackup, u64::MAX).unwrap_err().is_no_space());
@@ -120,7 +124,8 @@ fn a_broken_upload_changes_nothing_and_an_intact_one_founds_a_cluster() -> Resul
 #[test]
 fn a_client_sees_only_the_keys_that_it_may_read() -> Result<()> {
     let (_dir, node) = founded_node();
-    let (store, session) = (node.store(), node.store().session(TIMEOUT * 9).wait()?);
+    let store = node.store();
+    let session = node.store().session(TIMEOUT * 9).wait()?;
     let mut guards = Vec::new();
     for scope in ["own/", "other/"].map(|prefix| store.scoped(prefix)) {
         scope.put("key", "value").wait()?;
@@ -146,8 +151,8 @@ fn a_client_sees_only_the_keys_that_it_may_read() -> Result<()> {
 #[test]
 fn the_overview_and_the_lists_name_members_and_clients() -> Result<()> {
     let (_dir, node) = founded_node();
-    let (store, client) =
-        (node.store(), connect(connector(&node, "worker", Access::all())).wait()?);
+    let store = node.store();
+    let client = connect(connector(&node, "worker", Access::all())).wait()?;
     let sessions = [client.session(TIMEOUT * 9).wait()?, store.session(TIMEOUT * 9).wait()?];
     let _guard = client.lock("report").acquire(&sessions[0]).wait()?;
     let _leader = store.scoped("eu/").election("cron").campaign(&sessions[1], "value").wait()?;
@@ -214,7 +219,8 @@ fn the_overview_of_many_keys_skips_most_and_says_so() -> Result<()> {
 #[test]
 fn neither_backlogs_nor_the_values_of_candidates_hide_the_rest_of_the_overview() -> Result<()> {
     let (_dir, node) = founded_node();
-    let (store, session) = (node.store(), node.store().session(TIMEOUT * 9).wait()?);
+    let store = node.store();
+    let session = node.store().session(TIMEOUT * 9).wait()?;
     let campaign = |at| store.election(format!("{at}")).campaign(&session, vec![0; 900_000]).wait();
     let _leaders = (0..10).map(campaign).collect::<Result<Vec<_>>>()?;
     for queue in (0..300).map(|at| store.queue(format!("{at}"))) {

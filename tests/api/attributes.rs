@@ -60,7 +60,8 @@ fn attributes_are_replicated_apart_from_the_keys(via: Via) {
 /// DM-20
 fn attributes_have_limits(via: Via) {
     let (_cluster, store) = via.open_single();
-    let (attributes, largest) = (store.attributes(), vec![0; 64 << 10]);
+    let attributes = store.attributes();
+    let largest = vec![0; 64 << 10];
     let fails = |key: &str, value: &[u8], text| {
         let error = attributes.put(key, value).wait().unwrap_err();
         assert!(error.is_invalid() && !error.is_unknown(), "{error}");
@@ -153,7 +154,8 @@ fn a_transaction_depends_on_attributes(via: Via) {
 fn the_status_shows_the_quota_and_attributes_work_there(via: Via) {
     let (cluster, stores) =
         via.open_with(1, |_, config| config.max_request_bytes(1 << 16).quota_bytes(1 << 16));
-    let (node, store) = (cluster.at(0), &stores[0]);
+    let node = cluster.at(0);
+    let store = &stores[0];
     assert_eq!(
         (node.status().store.quota_bytes, node.status().store.is_at_quota),
         (1 << 16, false)

@@ -31,7 +31,9 @@ fn assert_stays(cluster: &LocalCluster, member: usize) {
 fn a_second_replica_with_a_name_waits_until_the_first_is_silent() {
     let cluster = found(3);
     let [_, _, member] = cluster.roles();
-    let (twin, id, before) = (3, cluster.id(member), summary(&cluster.list()));
+    let twin = 3;
+    let id = cluster.id(member);
+    let before = summary(&cluster.list());
     let config = quick(Config::new(name(member), cluster.dir(twin)));
     let config = config.address("twin:1").seeds(["m0:1", "m1:1"]);
     let config = config.heartbeat_interval(ELECTION_TIMEOUT / 30);

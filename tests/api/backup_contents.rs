@@ -23,7 +23,8 @@ fn versions(reader: &BackupReader) -> Vec<BackupVersion> {
 #[test]
 fn a_node_its_backup_and_a_written_copy_have_the_same_content() {
     let temporary = tempfile::tempdir().unwrap();
-    let (dir, node) = (temporary.path(), open(temporary.path(), "old"));
+    let dir = temporary.path();
+    let node = open(temporary.path(), "old");
     let store = node.store();
     let lease = store.scoped("s/").grant(TTL).wait().unwrap().id;
     store.attributes().put("name", "value").wait().unwrap();
@@ -37,7 +38,8 @@ fn a_node_its_backup_and_a_written_copy_have_the_same_content() {
     node.backup(dir.join("backup")).wait().unwrap();
     store.put("later", "").wait().unwrap();
 
-    let (head, all) = (live.head(), versions(&live));
+    let head = live.head();
+    let all = versions(&live);
     let show = |it: &BackupVersion| {
         let BackupVersion { key, create_revision, mod_revision, sub_revision, version, .. } = it;
         format!("{} {create_revision} {mod_revision}.{sub_revision} {version}", key.escape_ascii())
@@ -74,7 +76,8 @@ fn a_node_its_backup_and_a_written_copy_have_the_same_content() {
 
 /// Returns two puts of one key, the second of which has a lease.
 fn valid_content() -> (BackupHead, [BackupVersion; 2]) {
-    let (mut head, lease) = (BackupHead::new(Revision::new(3)), LeaseId::new(7));
+    let mut head = BackupHead::new(Revision::new(3));
+    let lease = LeaseId::new(7);
     head.leases.insert(lease, BackupLease { ttl: TTL, remaining: TTL, scope: Bytes::new() });
     let put = |version: u64, lease| BackupVersion {
         key: "k".into(),
@@ -116,7 +119,8 @@ fn content_that_no_store_can_have_is_rejected_and_changes_no_file() {
         |_, versions| versions[1].version = u64::MAX,
     ];
     let dir = tempfile::tempdir().unwrap();
-    let (path, (head, versions)) = (dir.path().join("backup"), valid_content());
+    let path = dir.path().join("backup");
+    let (head, versions) = valid_content();
     let valid = Backup::write(&path, &head, versions.clone().map(Ok)).unwrap();
     for (number, change) in changes.iter().enumerate() {
         let (mut head, mut versions) = valid_content();
@@ -133,9 +137,12 @@ fn content_that_no_store_can_have_is_rejected_and_changes_no_file() {
 
 #[test]
 fn a_cluster_starts_from_the_highest_counters() {
-    let (dir, (mut head, [_, mut put])) = (tempfile::tempdir().unwrap(), valid_content());
-    (head.applied, head.revision) = (Index::new(1 << 61), Revision::new(1 << 61));
-    (head.compacted, put.version) = (Some(head.revision), 1 << 61);
+    let dir = tempfile::tempdir().unwrap();
+    let (mut head, [_, mut put]) = valid_content();
+    head.applied = Index::new(1 << 61);
+    head.revision = Revision::new(1 << 61);
+    head.compacted = Some(head.revision);
+    put.version = 1 << 61;
     Backup::write(dir.path().join("backup"), &head, [Ok(put)]).unwrap();
     let node = open(dir.path(), "new");
     node.found_from(dir.path().join("backup")).wait().unwrap();

@@ -198,7 +198,8 @@ fn a_member_without_a_quorum_can_be_backed_up() {
 fn a_writer_receives_the_bytes_of_the_file() {
     let cluster = open(1);
     cluster.store_at(0).put("large", vec![7; 1 << 19]).wait().unwrap();
-    let (node, path) = (cluster.at(0), cluster.path("streamed"));
+    let node = cluster.at(0);
+    let path = cluster.path("streamed");
     let made = node.backup_to(fs::File::create(&path).unwrap()).wait().unwrap();
     assert_eq!(Backup::read(&path).wait().unwrap(), made);
     assert_eq!((made.keys, made.file_bytes), (1, fs::metadata(&path).unwrap().len()));
@@ -226,7 +227,8 @@ impl<F: FnMut()> std::io::Write for WriterWithHook<F> {
 #[test]
 fn a_writer_that_blocks_or_panics_does_not_stop_the_node() {
     let cluster = open(1);
-    let (node, store) = (cluster.at(0), cluster.store_at(0));
+    let node = cluster.at(0);
+    let store = cluster.store_at(0);
     let blocking = WriterWithHook(move || drop(store.put("during", "backup").wait().unwrap()));
     assert_eq!(node.backup_to(blocking).wait().unwrap().keys, 0);
 

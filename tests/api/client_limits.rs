@@ -30,8 +30,10 @@ fn the_job_of_a_dropped_claim_returns_after_its_response_is_lost() {
     let cluster = open(1);
     let connector = cluster.connector(&[0], "worker", jobs());
     let worker = quorate::client::connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
-    let (session, store) = (worker.session(TTL).wait().unwrap(), cluster.store_at(0));
-    let (queue, (sender, woken)) = (store.scoped("jobs/").queue("q"), channel());
+    let session = worker.session(TTL).wait().unwrap();
+    let store = cluster.store_at(0);
+    let queue = store.scoped("jobs/").queue("q");
+    let (sender, woken) = channel();
     let mut claim = Box::pin(worker.scoped("jobs/").queue("q").claim(&session));
     let waker = Waker::from(Arc::new(WakeSender(sender)));
     let mut poll = || claim.as_mut().poll(&mut Context::from_waker(&waker));
@@ -100,7 +102,8 @@ fn concurrent_writes_leave_the_reserve_of_the_quota() {
     let cluster = open_with(1, |_, config| config.quota_bytes(8 << 20));
     let store = cluster.store_at(0);
     let puts = (0..400).map(|at| store.put(format!("key{at}"), vec![7; 100_000]));
-    let (mut puts, context) = (puts.collect::<Vec<_>>(), &mut Context::from_waker(Waker::noop()));
+    let mut puts = puts.collect::<Vec<_>>();
+    let context = &mut Context::from_waker(Waker::noop());
     puts.retain_mut(|put| std::pin::Pin::new(put).poll(context).is_pending());
     let errors: Vec<_> = puts.into_iter().filter_map(|put| put.wait().err()).collect();
     assert!(errors.iter().all(quorate::Error::is_no_space), "{errors:?}");

@@ -102,7 +102,8 @@ fn a_cache_is_stale_while_the_disk_of_its_member_takes_no_entries() {
     let cluster = open_with(3, move |member, config| {
         config.vfs(Arc::new(disks[member].clone())).segment_bytes(64 << 10)
     });
-    let (store, cache) = (cluster.store_at(2), cluster.store_at(2).cache("k").wait().unwrap());
+    let store = cluster.store_at(2);
+    let cache = cluster.store_at(2).cache("k").wait().unwrap();
     full.set_capacity(Some(0));
     cluster.wait_until("the outage", || {
         drop(cluster.store_at(0).put("k", vec![7; 10_000]).wait());

@@ -50,7 +50,8 @@ fn a_write_is_applied_once_and_has_its_response_after_a_failover() {
 
     let txn = client.txn().then((Op::get("k"), Op::delete("k").prev_values()));
     let done = lose_response(&cluster, &connector, txn).unwrap();
-    let (got, deleted) = (done.get(0).unwrap().clone(), done.delete(1).unwrap());
+    let got = done.get(0).unwrap().clone();
+    let deleted = done.delete(1).unwrap();
     assert_eq!((got.kv.unwrap().version(), deleted.prev_kvs[0].value()), (2, &b"two"[..]));
 
     // KV-40, KV-41: the repeat has the first response, although the key exists by then.
@@ -61,13 +62,15 @@ fn a_write_is_applied_once_and_has_its_response_after_a_failover() {
     let put = lose_response(&cluster, &connector, new().prev_value()).unwrap();
     assert_eq!((put.written, put.prev_kv.unwrap().value()), (true, &b"1"[..]));
 
-    let (queue, session) = (client.queue("q"), client.session(TTL).wait().unwrap());
+    let queue = client.queue("q");
+    let session = client.session(TTL).wait().unwrap();
     let added = lose_response(&cluster, &connector, queue.enqueue("a")).unwrap();
     let job = queue.claim(&session).wait().unwrap();
     assert_eq!((job.id(), job.value()), (&*added.id, &b"a"[..]));
     assert!(lose_response(&cluster, &connector, job.ack()).unwrap().succeeded());
     // The consumer learns of the job before the link fails, and requests it afterwards.
-    let (mut claim, mut is_woken) = (queue.claim(&session), false);
+    let mut claim = queue.claim(&session);
+    let mut is_woken = false;
     block_on(std::future::poll_fn(|context| {
         if std::mem::replace(&mut is_woken, true) {
             return std::task::Poll::Ready(());
@@ -132,7 +135,8 @@ fn a_watcher_resumes_on_another_member_without_a_gap() {
         expected.extend(next_batch(&mut local));
     }
     for (watcher, is_fragmented) in watchers.iter_mut().zip([false, true]) {
-        let (mut events, mut batches) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut batches = 0;
         while events.len() < expected.len() {
             if batches % 8 == 0 || !is_fragmented {
                 connector.cut();
@@ -189,7 +193,8 @@ fn a_client_cleans_up_and_ends_with_its_last_handle() {
     }
 
     let cluster = open(1);
-    let ((sender, dropped), inner) = (mpsc::channel(), cluster.connector(&[0], "w", Access::all()));
+    let (sender, dropped) = mpsc::channel();
+    let inner = cluster.connector(&[0], "w", Access::all());
     let client = connect(DroppedConnector { inner, _sender: sender }).wait().unwrap();
     let session = client.session(TTL).wait().unwrap();
     let guard = client.lock("l").acquire(&session).wait().unwrap();
@@ -271,7 +276,8 @@ fn a_large_range_is_too_large_to_read_but_can_be_listed_and_cached() {
 #[test]
 fn a_cache_of_a_client_lists_its_range_again_after_a_compaction() {
     let cluster = open(3);
-    let ((client, connector), store) = (moving_client(&cluster), cluster.store_at(0));
+    let (client, connector) = moving_client(&cluster);
+    let store = cluster.store_at(0);
     store.put("gone", "v").wait().unwrap();
     let cache = client.cache(..).wait().unwrap();
     connector.mute();
@@ -288,7 +294,8 @@ fn a_cache_of_a_client_lists_its_range_again_after_a_compaction() {
 #[test]
 fn a_transaction_of_a_client_continues_after_its_revision_was_compacted() {
     let cluster = open(1);
-    let (client, store) = (cluster.connect(&[0], "worker", Access::all()), cluster.store_at(0));
+    let client = cluster.connect(&[0], "worker", Access::all());
+    let store = cluster.store_at(0);
     let first = client.header().unwrap().revision;
     let read = client.transact(async |tx| {
         if tx.revision() == first {
@@ -346,7 +353,8 @@ async fn serve_waiting_clients(cluster: &LocalCluster) -> u64 {
     let (sender, mut jobs) = tokio::sync::mpsc::unbounded_channel();
     for number in 0..CLIENTS {
         let client = cluster.connect(&[number % members], "w", Access::all());
-        let (sender, session) = (sender.clone(), client.session(TTL).await.unwrap());
+        let sender = sender.clone();
+        let session = client.session(TTL).await.unwrap();
         let claim = client.queue("q").claim(&session);
         tokio::spawn(async move { sender.send((claim.await.unwrap(), session)).unwrap() });
         tokio::task::yield_now().await;

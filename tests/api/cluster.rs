@@ -158,7 +158,8 @@ impl ClusterChecks for LocalCluster {
 
     #[track_caller]
     fn roles(&self) -> [usize; 3] {
-        let (leader, mut members) = (self.leader(), self.running());
+        let leader = self.leader();
+        let mut members = self.running();
         members.sort_by_key(|member| *member != leader);
         members.try_into().unwrap()
     }
@@ -186,7 +187,8 @@ impl ClusterChecks for LocalCluster {
 
     #[track_caller]
     fn hashes(&self) -> Vec<StateHash> {
-        let (members, mut hashes) = (self.running(), Vec::new());
+        let members = self.running();
+        let mut hashes = Vec::new();
         self.wait_until("all members have applied the same entries", || {
             members.iter().for_each(|member| self.catch_up(*member));
             hashes = members.iter().map(|it| self.at(*it).hash().wait().unwrap()).collect();
@@ -235,7 +237,8 @@ pub(crate) fn succeed<T>(call: impl Fn() -> Call<T>) -> T {
 /// Waits until the list of a node meets a condition, and returns it.
 #[track_caller]
 pub(crate) fn wait_for_list(node: &Node, is_wanted: impl Fn(&MemberList) -> bool) -> MemberList {
-    let (changes, mut last) = (node.members().watch(), None);
+    let changes = node.members().watch();
+    let mut last = None;
     loop {
         match changes.next().wait_timeout(TIMEOUT) {
             Ok(list) if is_wanted(&list) => return list,

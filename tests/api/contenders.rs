@@ -41,7 +41,9 @@ pub(crate) async fn enter<T: Send + 'static>(cluster: &LocalCluster, call: Call<
 async fn holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::Result<()> {
     let (cluster, stores) = via.open(3);
     let [a, b, c] = [0, 1, 2].map(|member| stores[member].clone());
-    let (at_a, at_b, at_c) = (a.session(TTL).await?, b.session(TTL).await?, c.session(TTL).await?);
+    let at_a = a.session(TTL).await?;
+    let at_b = b.session(TTL).await?;
+    let at_c = c.session(TTL).await?;
     assert_eq!(a.lock("l").contenders().await?, Contenders::default());
 
     let guard = b.lock("l").acquire(&at_b).await?;
@@ -71,8 +73,10 @@ async fn holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::
 /// REC-49
 async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
     let (cluster, stores) = via.open(3);
-    let (a, b) = (stores[0].clone(), stores[1].clone());
-    let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
+    let a = stores[0].clone();
+    let b = stores[1].clone();
+    let at_a = a.session(TTL).await?;
+    let at_b = b.session(TTL).await?;
     let _lock = b.lock("l").acquire(&at_b).await?;
     let _leader = b.election("l").campaign(&at_b, "").await?;
     let _writer = b.rw_lock("rw").write(&at_b).await?;
@@ -99,7 +103,8 @@ async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
 async fn an_id_has_the_same_text_in_keys_errors_and_debug_output(via: Via) -> anyhow::Result<()> {
     let (cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
-    let (lease, member) = (session.lease(), cluster.id(0));
+    let lease = session.lease();
+    let member = cluster.id(0);
     let _guard = store.lock("l").acquire(&session).await?;
     // The id of a client begins with 0.
     let owner = if via == Via::Node { format!("{member}-") } else { "0".to_owned() };

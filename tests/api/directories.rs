@@ -89,7 +89,8 @@ fn directory_of_another_member() {
 #[test]
 fn directory_with_other_files() {
     let cluster = prepare(1, |_, config| config);
-    let (dir, config) = (cluster.dir(0), cluster.config(0));
+    let dir = cluster.dir(0);
+    let config = cluster.config(0);
     fs::create_dir_all(dir.join("lost+found")).unwrap();
     fs::write(dir.join(".hidden"), "").unwrap();
     fs::write(dir.join("letter"), "").unwrap();
@@ -239,7 +240,8 @@ fn directories_are_private() {
 #[test]
 fn a_change_of_the_working_directory_moves_no_file() {
     let root = tempfile::tempdir().unwrap();
-    let (one, other) = (root.path().join("one"), root.path().join("other"));
+    let one = root.path().join("one");
+    let other = root.path().join("other");
     let before = env::current_dir().unwrap();
     [&one, &other].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
     let (disk, switch) = FaultyDisk::new();

@@ -42,8 +42,10 @@ async fn claims_that_are_dropped_in_select_lose_no_job_and_cost_no_attempt(via: 
     for members in [1, 3] {
         let (_cluster, stores) = via.open(members);
         let store = stores[members - 1].clone();
-        let (values, session) = (fill(&store, 200).await, store.session(TTL).await.unwrap());
-        let (mut received, mut patience) = (Vec::new(), 0);
+        let values = fill(&store, 200).await;
+        let session = store.session(TTL).await.unwrap();
+        let mut received = Vec::new();
+        let mut patience = 0;
         let receive = async {
             while received.len() < values.len() {
                 // The time grows until a claim completes, so claims are dropped at every stage.
@@ -77,8 +79,10 @@ async fn claims_that_are_dropped_in_select_lose_no_job_and_cost_no_attempt(via: 
 /// JOB-7
 async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) {
     let (_cluster, stores) = via.open(3);
-    let (here, there) = (stores[0].clone(), stores[1].clone());
-    let (values, session) = (fill(&here, 3).await, here.session(TTL).await.unwrap());
+    let here = stores[0].clone();
+    let there = stores[1].clone();
+    let values = fill(&here, 3).await;
+    let session = here.session(TTL).await.unwrap();
     let mut changes = there.watch(..).list().await.unwrap().watcher;
     let mut dropped = here.queue("q").claim(&session);
     let mut job = poll_once(&mut dropped).await;

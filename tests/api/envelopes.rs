@@ -83,7 +83,8 @@ fn record_envelopes() -> (LocalCluster, Vec<Inbox>, Vec<Bytes>) {
 #[test]
 fn a_damaged_envelope_is_rejected() {
     let (cluster, inboxes, envelopes) = record_envelopes();
-    let (node, from) = (cluster.at(0), cluster.id(2));
+    let node = cluster.at(0);
+    let from = cluster.id(2);
     let before = (cluster.hashes(), node.status().traffic.dropped_envelopes);
     let mut refused = 0;
     let mut refuse = |bytes: Vec<u8>, what: String| {

@@ -122,7 +122,8 @@ fn blocking_calls_are_awaited() {
         let node = open().await.unwrap();
         node.store().put("k", "v").await.unwrap();
         assert!(open().await.unwrap_err().is_locked());
-        let (hash, closed) = (node.hash().await.unwrap(), node.close(TIMEOUT).await);
+        let hash = node.hash().await.unwrap();
+        let closed = node.close(TIMEOUT).await;
         closed.unwrap();
         hash
     });

@@ -29,7 +29,8 @@ fn the_others_continue_without_the_leader() {
 fn a_role_that_ends_on_a_crash_is_free_at_once() {
     for delay in [Duration::ZERO, Duration::from_millis(20)] {
         let cluster = open(3);
-        let (leader, (sender, held)) = (cluster.leader(), std::sync::mpsc::channel());
+        let leader = cluster.leader();
+        let (sender, held) = std::sync::mpsc::channel();
         let others = [(leader + 1) % 3, (leader + 2) % 3];
         for to in others {
             let faults = LinkFaults { delay, ..LinkFaults::default() };

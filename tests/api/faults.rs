@@ -149,7 +149,8 @@ impl Vfs for FaultyDisk {
         if self.faults.state.lock().rotten.as_deref() != Some(path) {
             return self.disk.open(path, OpenMode::Read);
         }
-        let (mut bytes, device) = (std::fs::read(path)?, MemoryDisk::new());
+        let mut bytes = std::fs::read(path)?;
+        let device = MemoryDisk::new();
         bytes[100] ^= 1;
         device.create_dir(path.parent().unwrap())?;
         device.put(path, &bytes);

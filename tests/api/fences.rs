@@ -21,7 +21,8 @@ const TTL: Duration = Duration::from_secs(600);
 /// REC-14
 async fn only_the_handle_of_the_current_leadership_writes(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
-    let (session, mut queues) = (store.session(TTL).await?, Vec::new());
+    let session = store.session(TTL).await?;
+    let mut queues = Vec::new();
     for term in 0..3 {
         let leadership = store.election("e").campaign(&session, "a").timeout(TIMEOUT).await?;
         queues.push(leadership.store().typed::<usize>().queue("jobs"));
@@ -87,7 +88,8 @@ async fn a_waiting_caller_fails_when_its_fence_is_lost(via: Via) -> Result<()> {
 async fn a_call_that_cannot_be_fenced_is_refused(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
-    let (mut fenced, mut guards) = (store.clone(), Vec::new());
+    let mut fenced = store.clone();
+    let mut guards = Vec::new();
     for depth in 0..16 {
         let guard = fenced.lock(depth.to_string()).acquire(&session).await?;
         fenced = guard.store().clone();

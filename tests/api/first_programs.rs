@@ -57,7 +57,8 @@ async fn run_reports(
 
 async fn the_scheduler_of_the_readme_stores_each_result_once(via: Via) -> anyhow::Result<()> {
     let (_cluster, stores) = via.open(3);
-    let (mut results, mut ids) = (stores[0].watch("last-report").start()?, Vec::new());
+    let mut results = stores[0].watch("last-report").start()?;
+    let mut ids = Vec::new();
     let start = |store| tokio::spawn(run_reports(store, Duration::from_millis(50), TIMEOUT));
     // The replicas end one after the other, and the remaining ones continue.
     for replica in stores.into_iter().map(start).collect::<Vec<_>>() {
@@ -222,7 +223,8 @@ async fn transact_returns_the_error_type_of_its_function(via: Via) -> anyhow::Re
 /// JOB-1
 async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()> {
     let (cluster, stores) = via.open(3);
-    let (store, queue) = (stores[0].clone(), stores[0].queue("jobs"));
+    let store = stores[0].clone();
+    let queue = stores[0].queue("jobs");
     let session = store.session(TTL).await?;
     let leadership = store.election("e").campaign(&session, "a").await?;
     assert!(queue.counts().await?.is_empty());
@@ -277,7 +279,8 @@ async fn a_function_commits_only_while_its_lock_is_held(via: Via) -> anyhow::Res
 async fn a_session_ends_with_its_last_clone_or_when_one_is_closed(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
-    let (lock, clone) = (store.lock("l"), session.clone());
+    let lock = store.lock("l");
+    let clone = session.clone();
     let guard = tokio::spawn(async move { lock.acquire(&clone).await }).await??;
     let last = session.clone();
     drop(session);

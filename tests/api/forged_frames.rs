@@ -156,11 +156,14 @@ fn a_client_cannot_use_the_origin_or_the_leases_of_another_name() {
     let foreign = Forger::connect(&cluster.at(0).client_server(), "admin").open_origin();
     let lease = cluster.store_at(0).grant(Duration::from_secs(600)).wait().unwrap().id;
     let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
-    let (own, plain) = (forger.open_origin(), Restriction::default());
+    let own = forger.open_origin();
+    let plain = Restriction::default();
     let written = forger.write(foreign, &Command::Put(put("own/k")), &plain);
     assert_eq!(rejection(written), Rejection::OriginUnknown);
 
-    let (name, sequence, watermark) = ("admin".into(), 1, 1);
+    let name = "admin".into();
+    let sequence = 1;
+    let watermark = 1;
     let stamp = ClientStamp { name, owns_all_leases: true, origin: foreign, sequence, watermark };
     let stamped = Restriction { client: Some(stamp), ..Restriction::default() };
     let revoke = Command::Revoke { lease, granted_at: Index::default(), scope: Bytes::new() };
@@ -181,7 +184,8 @@ fn fences_are_limited_and_reveal_no_other_keys() {
     let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
     let origin = forger.open_origin();
     let mut write = |key: &'static str, count| {
-        let (create_revision, lease) = (Revision::new(2), LeaseId::new(0));
+        let create_revision = Revision::new(2);
+        let lease = LeaseId::new(0);
         let fences = vec![KeyIdentity { key: key.into(), create_revision, lease }; count];
         let fenced = Restriction { fences, ..Restriction::default() };
         forger.write(origin, &Command::Put(put("own/k")), &fenced)
@@ -199,7 +203,9 @@ fn a_lookup_neither_writes_nor_reveals_other_keys() {
     let writing = lookup(1, &keys(OpCommand::Put(put("own/k"))));
     assert!(response(forger.request(&writing)).unwrap_err().is_invalid());
     let key = KeyIdentity { key: "secret".into(), create_revision, lease: LeaseId::new(0) };
-    let (range, from, filter) = (KeyRange::all(), Revision::new(1), EventFilter::default());
+    let range = KeyRange::all();
+    let from = Revision::new(1);
+    let filter = EventFilter::default();
     for frame in [
         lookup(2, &Lookup::AwaitKeyGone(key)),
         lookup(3, &Lookup::AwaitJob(queue_directory("other/"))),
@@ -214,7 +220,9 @@ fn a_lookup_neither_writes_nor_reveals_other_keys() {
 fn invalid_bytes_end_only_their_link() {
     let cluster = open(1);
     let command = Command::Put(put("own/k")).encode().freeze().slice(COMMAND_HEADER_BYTES..);
-    let (origin, timeout, is_physical) = (Index::default(), TIMEOUT, false);
+    let origin = Index::default();
+    let timeout = TIMEOUT;
+    let is_physical = false;
     let write = RelayedWrite { origin, sequence: 1, watermark: 1, timeout, is_physical, command };
     // Only renewals may overtake.
     let [write, read] = [ClientFrame::Write(write), lookup(1, &Lookup::MemberNames)]
@@ -234,8 +242,8 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
     let store = cluster.store_at(0);
     store.put("own/large", vec![7; 500_000]).wait().unwrap();
     let server = cluster.at(0).client_server();
-    let (mut stalled, context) =
-        (Forger::connect(&server, "a"), &mut Context::from_waker(Waker::noop()));
+    let mut stalled = Forger::connect(&server, "a");
+    let context = &mut Context::from_waker(Waker::noop());
     // It is the first consumer of the queue, and then only sends.
     stalled.send(&lookup(0, &Lookup::AwaitJob(queue_directory("own/"))));
     let read = keys(OpCommand::Range(Query::new(KeyRange::key("own/large"))));
@@ -268,7 +276,9 @@ fn a_second_copy_of_a_pending_write_ends_the_link() {
     let cluster = open(1);
     let mut forger = Forger::connect(&cluster.at(0).client_server(), "a");
     let command = Command::Put(put("own/k")).encode().freeze().slice(COMMAND_HEADER_BYTES..);
-    let (origin, timeout, is_physical) = (forger.open_origin(), TIMEOUT, false);
+    let origin = forger.open_origin();
+    let timeout = TIMEOUT;
+    let is_physical = false;
     let write = RelayedWrite { origin, sequence: 1, watermark: 1, timeout, is_physical, command };
     forger.send(&ClientFrame::Write(write.clone()));
     assert!(matches!(forger.request(&ClientFrame::Write(write)), MemberMessage::Refused(_)));

@@ -66,7 +66,8 @@ impl Drop for SmallDisks {
 /// Puts values until `is_done`, and returns the results.
 #[track_caller]
 fn put_until(store: &Store, is_done: impl Fn() -> bool) -> Vec<quorate::Result<()>> {
-    let (started, mut results) = (Instant::now(), Vec::new());
+    let started = Instant::now();
+    let mut results = Vec::new();
     while !is_done() {
         assert!(started.elapsed() < TIMEOUT, "timeout after {} puts", results.len());
         results.push(store.put("k", vec![1; 4 << 10]).wait().map(drop));

@@ -152,8 +152,10 @@ fn a_member_that_is_damaged_again_does_not_open() {
 fn handles_stay_valid_across_a_healing() {
     let cluster = found_with(2, remove_soon);
     let old = add_voter(&cluster);
-    let (store, members) = (cluster.store_at(2), cluster.at(2).members());
-    let (mut watcher, changes) = (store.watch("k").start().unwrap(), members.watch());
+    let store = cluster.store_at(2);
+    let members = cluster.at(2).members();
+    let mut watcher = store.watch("k").start().unwrap();
+    let changes = members.watch();
     let session = store.session(TIMEOUT * 10).wait().unwrap();
     let mut written = vec![store.put("k", "before").wait().unwrap().header.revision];
     changes.next().wait().unwrap();
@@ -188,7 +190,8 @@ fn handles_stay_valid_across_a_healing() {
 /// BST-22
 #[test]
 fn a_member_without_room_beside_its_old_files_names_them_and_waits() {
-    let (cluster, disk) = (found_with(3, hasty), MemoryDisk::new());
+    let cluster = found_with(3, hasty);
+    let disk = MemoryDisk::new();
     let start = || cluster.start_with(2, cluster.config(2).vfs(Arc::new(disk.clone())));
     cluster.wipe(2).wait().unwrap();
     start().wait().unwrap();

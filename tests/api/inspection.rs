@@ -301,7 +301,8 @@ fn a_salvage_gives_up_no_value_after_a_temporary_error() {
 fn files_are_readable_after_a_crash_while_they_are_set_aside() {
     let cluster = open(1);
     cluster.store_at(0).put("key", "1").wait().unwrap();
-    let (dir, id) = (cluster.dir(0), cluster.at(0).status().cluster);
+    let dir = cluster.dir(0);
+    let id = cluster.at(0).status().cluster;
     cluster.stop(0).wait().unwrap();
     fs::write(dir.join(format!("setting-aside-{id}")), "").unwrap();
     for path in segments(&dir) {

@@ -132,7 +132,8 @@ async fn a_job_that_hangs_is_dropped_at_its_time_limit(via: Via) -> Result<()> {
 
 async fn data_and_other_queues_can_have_the_name_of_a_queue(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
-    let (jobs, records) = (store.queue("jobs"), store.typed::<u32>());
+    let jobs = store.queue("jobs");
+    let records = store.typed::<u32>();
     store.txn().then([records.put("jobs/p1", &1), records.put("jobs/p2", &2)]).await?;
     store.queue("jobs/p1").enqueue("other").await?;
     assert!(jobs.counts().await?.is_empty());
@@ -172,7 +173,8 @@ async fn the_task_of_a_deposed_leader_enqueues_nothing(via: Via) -> Result<()> {
 
 fn a_blocking_worker_runs_on_each_thread(via: Via) {
     let (cluster, store) = via.open_single();
-    let (jobs, both_work) = (store.queue("jobs"), std::sync::Barrier::new(2));
+    let jobs = store.queue("jobs");
+    let both_work = std::sync::Barrier::new(2);
     thread::scope(|scope| {
         let workers = [(); 2].map(|()| {
             let worker = jobs.work(async |job| {
@@ -215,8 +217,8 @@ async fn a_spawned_worker_borrows_its_service(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let jobs = store.typed::<u64>().queue("jobs");
     store.txn().then([1, 20, 300].map(|number| jobs.enqueue(&number))).await?;
-    let (service, (stop, stopped)) =
-        (AddingService { store, sum: AtomicU64::new(0) }, oneshot::channel());
+    let service = AddingService { store, sum: AtomicU64::new(0) };
+    let (stop, stopped) = oneshot::channel();
     let running = tokio::spawn(async move { service.run(stopped).await.map(|()| service.sum) });
     drained(&jobs.untyped()).await;
     drop(stop);
@@ -225,7 +227,8 @@ async fn a_spawned_worker_borrows_its_service(via: Via) -> Result<()> {
 }
 
 async fn scoped_and_restricted_handles_produce_and_work(via: Via) -> Result<()> {
-    let (cluster, own) = (open(1), KeyRange::prefix("a/"));
+    let cluster = open(1);
+    let own = KeyRange::prefix("a/");
     let restrict = |name, access| match via {
         Via::Node => cluster.store_at(0).restricted(access),
         Via::Client => cluster.connect(&[0], name, access),
@@ -248,7 +251,8 @@ async fn scoped_and_restricted_handles_produce_and_work(via: Via) -> Result<()> 
 
 async fn a_cancellation_drops_the_running_work(via: Via) -> Result<()> {
     let (_cluster, stores) = via.open(3);
-    let (jobs, (started, mut starts)) = (stores[1].queue("jobs"), mpsc::unbounded_channel());
+    let jobs = stores[1].queue("jobs");
+    let (started, mut starts) = mpsc::unbounded_channel();
     let worker = stores[0].queue("jobs").work(async |job| {
         let (_running, dropped) = oneshot::channel::<()>();
         started.send((job.store().clone(), dropped))?;
@@ -270,7 +274,8 @@ async fn a_cancellation_drops_the_running_work(via: Via) -> Result<()> {
 
 async fn an_orderly_stop_costs_no_attempt(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
-    let (jobs, (started, mut starts)) = (store.queue("jobs"), mpsc::unbounded_channel());
+    let jobs = store.queue("jobs");
+    let (started, mut starts) = mpsc::unbounded_channel();
     store.txn().then(["short", "long", "waiting"].map(|id| jobs.enqueue("").id(id))).await?;
     let worker = jobs.work(async |job| {
         started.send(())?;
@@ -292,7 +297,8 @@ fn mortal_store(cluster: &LocalCluster, via: Via) -> (Store, Box<dyn FnOnce() + 
         let crash = || cluster.crash(2).wait().and_then(|()| cluster.start(2).wait()).unwrap();
         return (cluster.store_at(2), Box::new(crash));
     }
-    let (server, is_dead) = (cluster.at(2).client_server(), Arc::new(AtomicBool::new(false)));
+    let server = cluster.at(2).client_server();
+    let is_dead = Arc::new(AtomicBool::new(false));
     let is_refused = Arc::clone(&is_dead);
     let connector = LocalConnector::new(move || {
         if is_refused.load(Ordering::SeqCst) {

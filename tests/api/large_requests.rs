@@ -41,7 +41,8 @@ fn in_steps_with<T>(
     call: impl Future<Output = quorate::Result<T>>,
     mut between: impl FnMut(),
 ) -> T {
-    let (mut call, mut polls) = (pin!(call), 0);
+    let mut call = pin!(call);
+    let mut polls = 0;
     let result = block_on(poll_fn(|context| {
         between();
         polls += 1;
@@ -108,7 +109,8 @@ fn large_reads_of_a_write_see_the_state_at_their_place() {
     let store = cluster.store_at(1);
     let ops = (Op::delete("jobs/000000"), Op::range(jobs()), Op::delete(jobs()), Op::range(jobs()));
     let done = in_steps(compare_all(&store, 3).then(ops));
-    let (before, after) = (done.range(1).unwrap(), done.range(3).unwrap());
+    let before = done.range(1).unwrap();
+    let after = done.range(3).unwrap();
     assert_eq!((before.kvs.len(), before.kvs[0].key()), (KEYS - 1, &b"jobs/000001"[..]));
     assert_eq!(after.count, 0);
     cluster.assert_equal_hashes();

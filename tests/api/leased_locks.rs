@@ -34,7 +34,8 @@ fn wait_for_key(store: &Store, key: &str, exists: bool) {
 fn leases_and_sessions_wait_in_one_queue(via: Via) {
     let (_cluster, stores) = via.open(3);
     let [a, b] = [0, 1].map(|member| stores[member].scoped("tenant/"));
-    let (session, lease) = (a.session(TTL).wait().unwrap(), grant(&b, 0xab));
+    let session = a.session(TTL).wait().unwrap();
+    let lease = grant(&b, 0xab);
     let guard = a.lock("l").etcd_layout().acquire(&session).wait().unwrap();
     let held = thread::scope(|scope| {
         let waiter = scope
@@ -57,7 +58,8 @@ fn leases_and_sessions_wait_in_one_queue(via: Via) {
 /// REC-45
 fn a_repeated_campaign_replaces_the_value(via: Via) {
     let (_cluster, store) = via.open_single();
-    let (election, lease) = (store.election("e"), grant(&store, 1));
+    let election = store.election("e");
+    let lease = grant(&store, 1);
     let [first, same, other] =
         ["a", "a", "b"].map(|value| election.campaign_with_lease(lease, value).wait().unwrap());
     assert_eq!(first.create_revision, same.create_revision);
@@ -71,8 +73,8 @@ fn a_repeated_campaign_replaces_the_value(via: Via) {
 /// REC-46
 fn a_waiter_leaves_or_loses_its_key(via: Via) {
     let (_cluster, store) = via.open_single();
-    let (lock, [holder, waiter]) =
-        (store.lock("l").etcd_layout(), [1, 2].map(|id| grant(&store, id)));
+    let lock = store.lock("l").etcd_layout();
+    let [holder, waiter] = [1, 2].map(|id| grant(&store, id));
     lock.acquire_with_lease(holder).wait().unwrap();
 
     // Dropped before and after the call has seen the response to its write.

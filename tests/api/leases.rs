@@ -15,7 +15,8 @@ test_both! {
 fn a_lease_ends_by_itself_and_not_early(via: Via) {
     let (cluster, stores) = via.open(3);
     let leader = cluster.leader();
-    let (granting, watching) = (stores[(leader + 1) % 3].clone(), stores[(leader + 2) % 3].clone());
+    let granting = stores[(leader + 1) % 3].clone();
+    let watching = stores[(leader + 2) % 3].clone();
     // A client needs an additional log entry before its first write.
     watching.delete("none").wait().unwrap();
     let (begun, lease, put) = loop {

@@ -12,7 +12,9 @@ fn a_leader_and_a_follower_leave_and_can_return() {
     for is_leader in [true, false] {
         let [leader, other, follower] = cluster.roles();
         let member = if is_leader { leader } else { follower };
-        let (node, id, store) = (cluster.at(member), cluster.id(member), cluster.store_at(member));
+        let node = cluster.at(member);
+        let id = cluster.id(member);
+        let store = cluster.store_at(member);
         let session = store.session(TIMEOUT * 100).wait().unwrap();
         let _guard = store.lock("l").acquire(&session).wait().unwrap();
         node.leave(TIMEOUT).wait().unwrap();

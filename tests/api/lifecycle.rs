@@ -69,7 +69,8 @@ fn closing_a_node_passes_on_what_its_sessions_hold() {
     let cluster = open(3);
     for closes_leader in [true, false] {
         let member = if closes_leader { cluster.leader() } else { cluster.roles()[1] };
-        let (store, next) = (cluster.store_at(member), cluster.store_at((member + 1) % 3));
+        let store = cluster.store_at(member);
+        let next = cluster.store_at((member + 1) % 3);
         let session = store.session(LONG_TTL).wait().unwrap();
         let guard = store.lock("l").acquire(&session).wait().unwrap();
         let leadership = store.election("e").campaign(&session, "old").wait().unwrap();
@@ -99,7 +100,8 @@ fn closing_a_node_passes_on_what_its_sessions_hold() {
 fn a_leader_with_a_hanging_disk_passes_on_its_locks() {
     let (cluster, disks) = open_with_faulty_disks();
     let leader = cluster.leader();
-    let (store, next) = (cluster.store_at(leader), cluster.store_at((leader + 1) % 3));
+    let store = cluster.store_at(leader);
+    let next = cluster.store_at((leader + 1) % 3);
     let session = store.session(LONG_TTL).wait().unwrap();
     let guard = store.lock("l").acquire(&session).wait().unwrap();
     disks[leader].block_syncs();
@@ -107,7 +109,8 @@ fn a_leader_with_a_hanging_disk_passes_on_its_locks() {
         let closing = scope.spawn(|| cluster.stop(leader).wait());
         let heir = next.session(LONG_TTL).wait().unwrap();
         let acquired = next.lock("l").acquire(&heir).timeout(TIMEOUT).wait();
-        let (is_lost, is_closed) = (guard.is_lost(), closing.is_finished());
+        let is_lost = guard.is_lost();
+        let is_closed = closing.is_finished();
         disks[leader].unblock_syncs();
         assert!(acquired.is_ok() && is_lost && !is_closed, "{acquired:?} {is_lost} {is_closed}");
     });

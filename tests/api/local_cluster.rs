@@ -21,8 +21,9 @@ fn clusters_are_independent_and_end_when_they_are_dropped() -> anyhow::Result<()
     let [one, other] = [1, 1].map(open_synced);
     one.store(0)?.put("k", "v").wait()?;
     assert_eq!(value(&other.store(0)?, "k"), None);
-    let (node, dir, _connector) =
-        (one.node(0)?, one.dir(0), one.connector(&[0], "w", Access::all()));
+    let node = one.node(0)?;
+    let dir = one.dir(0);
+    let _connector = one.connector(&[0], "w", Access::all());
     drop(one);
     assert!(node.store().get("k").wait().unwrap_err().is_closed() && !dir.exists());
     Ok(())
@@ -140,7 +141,8 @@ fn misuse_is_an_error() -> anyhow::Result<()> {
 fn a_leader_with_slow_links_is_found() -> anyhow::Result<()> {
     let slow = |config: quorate::Config| config.election_timeout(Duration::from_secs(1));
     let cluster = LocalCluster::open_with(2, slow).wait()?;
-    let (a, b) = (cluster.node(0)?.id(), cluster.node(1)?.id());
+    let a = cluster.node(0)?.id();
+    let b = cluster.node(1)?.id();
     let faults = LinkFaults { delay: Duration::from_millis(160), ..LinkFaults::default() };
     cluster.network().set_faults(a, b, faults);
     cluster.network().set_faults(b, a, faults);

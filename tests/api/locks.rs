@@ -22,11 +22,13 @@ fn session(store: &Store) -> Session {
 /// has a greater token. The counter is written without a condition, because the lock protects it.
 fn a_lock_has_one_holder_and_increasing_tokens(via: Via) {
     let (cluster, stores) = via.open(3);
-    let (inside, last) = (AtomicBool::new(false), AtomicU64::new(0));
+    let inside = AtomicBool::new(false);
+    let last = AtomicU64::new(0);
     thread::scope(|scope| {
         for member in [0, 1, 2, 0, 1, 2] {
             let store = stores[member].clone();
-            let (inside, last) = (&inside, &last);
+            let inside = &inside;
+            let last = &last;
             scope.spawn(move || {
                 let session = session(&store);
                 let lock = store.lock("l");

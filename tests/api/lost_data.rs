@@ -35,7 +35,8 @@ fn a_wiped_member_returns_with_a_new_id() {
     cluster.wipe(member).wait().unwrap();
     cluster.start(member).wait().unwrap();
     assert_eq!(value(&cluster.store_at(member), "k").unwrap(), b"v");
-    let (list, id) = (cluster.settle(3), cluster.id(member));
+    let list = cluster.settle(3);
+    let id = cluster.id(member);
     assert_eq!((list.get(old), list.named(&name(member)).map(|it| it.id)), (None, Some(id)));
     assert_eq!(cluster.at(member).status().healings, 1);
     assert_eq!(warnings(&cluster, member, "its data directory is empty"), 1);
@@ -70,11 +71,13 @@ fn a_copy_from_the_latest_boot_heals_once_and_then_halts() {
     assert_heals(&cluster, member, &copy);
 
     let copy = copy_before_a_write(&cluster, member, other);
-    let (id, before) = (cluster.id(member), summary(&cluster.list()));
+    let id = cluster.id(member);
+    let before = summary(&cluster.list());
     restore(&cluster, member, &copy);
     cluster.start(member).wait().unwrap();
     let node = cluster.at(member);
-    let (store, members) = (node.store(), node.members());
+    let store = node.store();
+    let members = node.members();
     for error in [
         node.wait_ready(TIMEOUT).wait().unwrap_err(),
         store.put("k", "w").wait().unwrap_err(),
@@ -145,7 +148,8 @@ fn a_copy_from_before_the_cluster_grew_is_recognized() {
 #[test]
 fn a_stray_copy_at_another_address_does_not_push_out_the_member() {
     let cluster = found(3);
-    let ([_, other, member], stray) = (cluster.roles(), 3);
+    let [_, other, member] = cluster.roles();
+    let stray = 3;
     for (path, bytes) in copy_before_a_write(&cluster, member, other) {
         let path = cluster.dir(stray).join(path.strip_prefix(cluster.dir(member)).unwrap());
         fs::create_dir_all(path.parent().unwrap()).unwrap();

@@ -192,7 +192,8 @@ fn the_list_describes_each_member() {
 #[test]
 fn a_watcher_returns_each_newer_list() {
     let cluster = found(1);
-    let (members, store) = (cluster.at(0).members(), cluster.store_at(0));
+    let members = cluster.at(0).members();
+    let store = cluster.store_at(0);
     let changes = members.watch();
     let first = changes.next().wait().unwrap();
     assert_eq!(summary(&first), summary(&cluster.list()));
@@ -248,7 +249,8 @@ fn a_learner_serves_all_calls_but_does_not_count() {
 fn members_are_added_and_removed_while_one_is_down() {
     let cluster = found(3);
     let [leader, _, down] = cluster.roles();
-    let (members, old) = (cluster.at(leader).members(), cluster.id(down));
+    let members = cluster.at(leader).members();
+    let old = cluster.id(down);
     cluster.crash(down).wait().unwrap();
     succeed(|| members.set_voters(4));
     succeed(|| members.invite("m3", "m3:1"));
@@ -271,7 +273,8 @@ fn the_leader_and_the_caller_can_be_removed() {
         let leader = cluster.leader();
         let follower = *left.iter().find(|member| **member != leader).unwrap();
         let removed = if removes_leader { leader } else { follower };
-        let (caller, id) = (if removes_itself { removed } else { follower }, cluster.id(removed));
+        let caller = if removes_itself { removed } else { follower };
+        let id = cluster.id(removed);
         succeed(|| cluster.at(caller).members().remove(id));
 
         let node = cluster.at(removed);
@@ -327,7 +330,8 @@ fn set_address_moves_a_running_member() {
     let cluster = found(3);
     let [leader, follower, caller] = cluster.roles();
     for member in [follower, leader] {
-        let (id, new) = (cluster.id(member), format!("m{member}:2"));
+        let id = cluster.id(member);
+        let new = format!("m{member}:2");
         cluster.network().add_address(&address(member), &new);
         succeed(|| cluster.at(caller).members().set_address(id, &new));
         assert_eq!(
@@ -343,7 +347,8 @@ fn set_address_moves_a_running_member() {
 #[test]
 fn compare_and_set_address_moves_one_of_two_voters_only_from_the_expected_address() {
     let cluster = found(2);
-    let (members, id) = (cluster.at(0).members(), cluster.id(1));
+    let members = cluster.at(0).members();
+    let id = cluster.id(1);
     let swap = |old, new| members.compare_and_set_address(id, old, new);
     assert!(!succeed(|| swap("m1:3", "m1:2")));
     assert!(swap("m1:1", "m0:1").wait().unwrap_err().is_member_exists());
@@ -394,7 +399,8 @@ fn the_settings_of_members_are_read_from_a_file() {
             "promotion_delay": "1h", "invitation_ttl": "2m",
         })
     };
-    let ([a, b], dir) = ([0, 1].map(|member| read(replica(member)).unwrap()), cluster.dir(1));
+    let [a, b] = [0, 1].map(|member| read(replica(member)).unwrap());
+    let dir = cluster.dir(1);
     let expected = "remove_after: 180s, promotion_delay: 3600s, invitation_ttl: 120s";
     assert!(format!("{a:?}").contains(expected), "{a:?}");
     cluster.start_with(0, a.promotion_delay(SOON)).wait().unwrap();

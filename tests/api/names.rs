@@ -21,7 +21,8 @@ fn a_lock_is_apart_from_the_data_below_its_name(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(TTL).wait()?;
     let guard = store.lock("users/7").acquire(&session).wait()?;
-    let (numbers, data) = (guard.store().typed::<u32>(), || KeyRange::prefix("users/7/"));
+    let numbers = guard.store().typed::<u32>();
+    let data = || KeyRange::prefix("users/7/");
     numbers.put("users/7/age", &41).wait()?;
     assert_eq!(numbers.range(data()).wait()?.kvs.len(), 1);
     assert_eq!(guard.store().delete(data()).wait()?.deleted, 1);
@@ -66,7 +67,8 @@ const KINDS: [(&str, GrantByName, KeepByName); 7] = [
 fn each_kind_and_name_has_its_own_keys_and_its_own_grant(via: Via) -> Result<()> {
     const NAMES: [&str; 4] = ["a", "a/read", "a%2Fread", "a/waiters"];
     let (_cluster, store) = via.open_single();
-    let (store, mut held) = (store.scoped("t/"), Vec::new());
+    let store = store.scoped("t/");
+    let mut held = Vec::new();
     for (kind, grant, acquire) in KINDS {
         for name in NAMES {
             let restricted = store.restricted(grant(Access::none(), name));

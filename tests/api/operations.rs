@@ -151,8 +151,9 @@ fn a_cluster_grows_and_shrinks_under_load() {
         }
     }
     let cluster = found(1);
-    let (store, members, is_done) =
-        (cluster.store_at(0), cluster.at(0).members(), AtomicBool::default());
+    let store = cluster.store_at(0);
+    let members = cluster.at(0).members();
+    let is_done = AtomicBool::default();
     let writes = thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let running = (0..).take_while(|_| !is_done.load(Ordering::Relaxed));
@@ -184,7 +185,8 @@ fn a_cluster_grows_and_shrinks_under_load() {
 fn every_member_is_moved() {
     let cluster = found(3);
     for member in 0..3 {
-        let (id, new) = (cluster.id(member), format!("m{member}:2"));
+        let id = cluster.id(member);
+        let new = format!("m{member}:2");
         cluster.wait_until("the member may stop", || try_stop(&cluster.at(member)).unwrap());
         cluster.crash(member).wait().unwrap();
         join(&cluster, member, &new);
@@ -197,13 +199,15 @@ fn every_member_is_moved() {
 #[test]
 fn a_full_disk_gets_room() {
     let cluster = found(3);
-    let ([leader, _, member], (disk, faults)) = (cluster.roles(), FaultyDisk::new());
+    let [leader, _, member] = cluster.roles();
+    let (disk, faults) = FaultyDisk::new();
     cluster.crash(member).wait().unwrap();
     cluster
         .start_with(member, bare_config(&cluster, member).vfs(disk).segment_bytes(64 << 10))
         .wait()
         .unwrap();
-    let (node, reserve) = (cluster.at(member), cluster.path("reserve"));
+    let node = cluster.at(member);
+    let reserve = cluster.path("reserve");
     fs::write(&reserve, "").unwrap();
     make_room(&node, &reserve).unwrap();
     assert!(reserve.exists());

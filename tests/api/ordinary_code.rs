@@ -46,7 +46,8 @@ async fn a_loop_builds_a_transaction(via: Via) -> anyhow::Result<()> {
 /// TXN-19
 async fn a_list_mixes_puts_typed_puts_and_enqueues(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
-    let (sizes, jobs) = (store.scoped("sizes/").typed::<u32>(), store.queue("jobs"));
+    let sizes = store.scoped("sizes/").typed::<u32>();
+    let jobs = store.queue("jobs");
     let mut ops = vec![Op::put("color", "green"), Op::delete("draft")];
     ops.push(sizes.put("door", &90).into());
     ops.push(jobs.enqueue("paint").into());
@@ -74,7 +75,8 @@ async fn a_transaction_takes_a_list_of_conditions(via: Via) -> anyhow::Result<()
 
 async fn an_ack_takes_conditions_and_several_operations(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
-    let (session, jobs) = (store.session(MINUTE).await?, store.queue("jobs"));
+    let session = store.session(MINUTE).await?;
+    let jobs = store.queue("jobs");
     jobs.enqueue("paint").await?;
     let job = jobs.claim(&session).await?;
     let results = || store.range(KeyRange::prefix("results/")).count_only();
@@ -139,7 +141,8 @@ async fn a_put_if_absent_is_an_operation_of_transactions(via: Via) -> anyhow::Re
     sizes.put("door", &90).await?;
     let door = sizes.put("door", &80).if_absent().prev_value();
     let done = store.txn().then((door, Op::put("color", "green").if_absent())).await?;
-    let (door, color) = (done.put(0)?, done.put(1)?);
+    let door = done.put(0)?;
+    let color = done.put(1)?;
     assert_eq!((done.succeeded(), door.written, color.written), (true, false, true));
     assert_eq!(door.prev_kv.as_ref().unwrap().key(), b"door");
     assert_eq!(sizes.get("door").await?.unwrap().value, 90);
@@ -231,7 +234,8 @@ async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
     assert_eq!(Vec::from_iter(reserved), [false, true, false, true]);
 
     let page = |order, limit| sizes.range(..).order(order).limit(limit);
-    let (all, last) = (page(Order::Ascending, 2).await?, page(Order::Descending, 1).await?);
+    let all = page(Order::Ascending, 2).await?;
+    let last = page(Order::Descending, 1).await?;
     assert_eq!((all.kvs[1].value, all.more, all.count), (3, false, 2));
     assert_eq!((last.kvs[0].value, last.more, last.count), (3, true, 4));
     assert_eq!(sizes.range(..).count_only().await?.count, 2);
@@ -240,7 +244,8 @@ async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
     assert_eq!(read.await?.value.len(), 2);
     // Only a key that the range has not skipped causes another attempt.
     for (key, attempts) in [(&b"\xffquorate/lock/l/1"[..], 1), (b"a", 2), (b"\xffz", 2)] {
-        let (started, other) = (Arc::new(AtomicU32::new(0)), store.clone());
+        let started = Arc::new(AtomicU32::new(0));
+        let other = store.clone();
         let count = Arc::clone(&started);
         let write = store.transact(async move |tx| {
             tx.typed::<u32>().range(..).await?;
@@ -257,7 +262,8 @@ async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
     let inside = sizes.range(KeyRange::prefix(&b"\xffquorate/"[..])).await.unwrap_err();
     assert!(inside.is_undecodable(), "{inside}");
 
-    let (cache, mut listing) = (sizes.cache(..).await?, sizes.watch(..).list().await?);
+    let cache = sizes.cache(..).await?;
+    let mut listing = sizes.watch(..).list().await?;
     assert_eq!((cache.range(..)?.len(), listing.kvs.len()), (2, 2));
     put_reserved_keys(&store).await?;
     let written = sizes.put("d", &4).await?.header.revision;

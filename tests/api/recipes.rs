@@ -35,7 +35,8 @@ async fn enter<T: Send + 'static>(store: &Store, call: Call<T>) -> JoinHandle<qu
 
 async fn a_lease_is_granted_renewed_listed_and_revoked(via: Via) -> anyhow::Result<()> {
     let (_cluster, stores) = via.open(1);
-    let (store, id) = (stores[0].clone(), LeaseId::new(7));
+    let store = stores[0].clone();
+    let id = LeaseId::new(7);
     assert_eq!(store.grant(TTL).id(id).await?.ttl, TTL);
     assert!(store.grant(TTL).id(id).await.unwrap_err().is_lease_exists());
     store.put("k", "v").lease(id).await?;
@@ -55,7 +56,8 @@ async fn a_lease_is_granted_renewed_listed_and_revoked(via: Via) -> anyhow::Resu
 
 async fn a_session_is_orphaned_adopted_and_closed(via: Via) -> anyhow::Result<()> {
     let (_cluster, stores) = via.open(3);
-    let (here, there) = (stores[0].clone(), stores[1].clone());
+    let here = stores[0].clone();
+    let there = stores[1].clone();
     let begun = Instant::now();
     let session = here.session(TTL).await?;
     assert!(session.ttl() == TTL && session.remaining() <= TTL);
@@ -73,7 +75,8 @@ async fn a_session_is_orphaned_adopted_and_closed(via: Via) -> anyhow::Result<()
 
 async fn a_session_outlives_its_ttl_and_ends_with_its_lease(via: Via) -> anyhow::Result<()> {
     let (cluster, stores) = via.open_with(1, |_, config| hasty(config));
-    let (store, begun) = (&stores[0], Instant::now());
+    let store = &stores[0];
+    let begun = Instant::now();
     // A busy machine can delay a renewal beyond the TTL, so each attempt has a longer one.
     let session = loop {
         assert!(begun.elapsed() < TIMEOUT, "no session outlives its TTL");
@@ -104,7 +107,8 @@ async fn a_guard_notices_that_its_key_is_deleted(via: Via) -> anyhow::Result<()>
 
 async fn readers_share_a_lock_and_permits_are_counted(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
-    let (session, lock) = (store.session(TTL).await?, store.rw_lock("rw"));
+    let session = store.session(TTL).await?;
+    let lock = store.rw_lock("rw");
     let readers = [lock.read(&session).await?, lock.try_read(&session).await?.unwrap()];
     let writer = enter(&store, lock.write(&session)).await;
     assert!(lock.try_read(&session).await?.is_none() && !writer.is_finished());
@@ -113,7 +117,8 @@ async fn readers_share_a_lock_and_permits_are_counted(via: Via) -> anyhow::Resul
     assert!(lock.try_write(&session).await?.is_none() && writer.release().await?);
 
     let semaphore = store.scoped("other/").semaphore("s", 2);
-    let (first, _second) = (semaphore.acquire(&session).await?, semaphore.acquire(&session).await?);
+    let first = semaphore.acquire(&session).await?;
+    let _second = semaphore.acquire(&session).await?;
     let third = enter(&store.scoped("other/"), semaphore.acquire(&session)).await;
     assert!(semaphore.try_acquire(&session).await?.is_none() && !third.is_finished());
     let token = first.token();
@@ -124,7 +129,8 @@ async fn readers_share_a_lock_and_permits_are_counted(via: Via) -> anyhow::Resul
 async fn a_leader_is_observed_outranked_and_resigns(via: Via) -> anyhow::Result<()> {
     let (_cluster, stores) = via.open(3);
     let [a, b, c] = [0, 1, 2].map(|member| stores[member].clone());
-    let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
+    let at_a = a.session(TTL).await?;
+    let at_b = b.session(TTL).await?;
     let mut observer = c.election("e").observe().await?;
     let mut next_value = async || loop {
         let next = tokio::time::timeout(TIMEOUT, observer.next()).await;
@@ -150,8 +156,10 @@ async fn a_leader_is_observed_outranked_and_resigns(via: Via) -> anyhow::Result<
 
 async fn barriers_block_until_they_are_released_or_full(via: Via) -> anyhow::Result<()> {
     let (_cluster, stores) = via.open(3);
-    let (a, b) = (stores[0].clone(), stores[1].clone());
-    let (at_a, at_b) = (a.session(TTL).await?, b.session(TTL).await?);
+    let a = stores[0].clone();
+    let b = stores[1].clone();
+    let at_a = a.session(TTL).await?;
+    let at_b = b.session(TTL).await?;
     assert!(a.barrier("b").hold().await? && !b.barrier("b").hold_with(&at_b).await?);
     let short = Duration::from_millis(20);
     assert!(b.barrier("b").pass().timeout(short).await.unwrap_err().is_timeout());
@@ -171,7 +179,8 @@ async fn barriers_block_until_they_are_released_or_full(via: Via) -> anyhow::Res
 async fn jobs_are_claimed_released_and_acknowledged(via: Via) -> anyhow::Result<()> {
     let (_cluster, stores) = via.open(1);
     let store = stores[0].scoped("s/");
-    let (session, queue) = (store.session(TTL).await?, store.queue("q"));
+    let session = store.session(TTL).await?;
+    let queue = store.queue("q");
     queue.enqueue("later").priority(5).await?;
     queue.enqueue("urgent").priority(1).await?;
     let claimed = queue.claim(&session).await?;
@@ -187,12 +196,14 @@ async fn jobs_are_claimed_released_and_acknowledged(via: Via) -> anyhow::Result<
 
 async fn a_waiting_consumer_receives_the_job_of_an_ended_session(via: Via) -> anyhow::Result<()> {
     let (_cluster, stores) = via.open(3);
-    let (a, b) = (stores[0].clone(), stores[1].clone());
+    let a = stores[0].clone();
+    let b = stores[1].clone();
     let session = a.session(TTL).await?;
     let claim = tokio::spawn(a.queue("q").claim(&session).timeout(TIMEOUT));
     b.queue("q").enqueue("job").await?;
     let claimed = claim.await??;
-    let (other, short) = (b.session(TTL).await?, Duration::from_millis(20));
+    let other = b.session(TTL).await?;
+    let short = Duration::from_millis(20);
     assert!(b.queue("q").claim(&other).timeout(short).await.unwrap_err().is_timeout());
     let waiting = tokio::spawn(b.queue("q").claim(&other).timeout(TIMEOUT));
     b.revoke(session.lease()).await?;

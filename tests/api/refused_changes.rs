@@ -29,8 +29,10 @@ fn assert_refused<T: Debug>(
 #[test]
 fn an_id_that_is_not_there() {
     let cluster = found(1);
-    let (members, is_missing) = (cluster.at(0).members(), Error::is_member_not_found);
-    let (unknown, removed) = (NodeId::new(7), succeed(|| members.invite("m1", "m1:1")));
+    let members = cluster.at(0).members();
+    let is_missing = Error::is_member_not_found;
+    let unknown = NodeId::new(7);
+    let removed = succeed(|| members.invite("m1", "m1:1"));
     succeed(|| members.remove(removed));
     for id in [unknown, NodeId::new(0), removed] {
         let text = format!("no member has the id {id}");
@@ -48,9 +50,10 @@ fn an_id_that_is_not_there() {
 fn a_name_or_an_address_twice() {
     let cluster = found(1);
     let b = add_voter(&cluster);
-    let (members, exists) = (cluster.at(1).members(), Error::is_member_exists);
-    let (name, address) =
-        ("has the name \"m0\" already", "\"m0\" has the address \"m0:1\" already");
+    let members = cluster.at(1).members();
+    let exists = Error::is_member_exists;
+    let name = "has the name \"m0\" already";
+    let address = "\"m0\" has the address \"m0:1\" already";
     assert_refused(&cluster, members.invite("m0", "x:1"), exists, name);
     assert_refused(&cluster, members.invite("x", "m0:1"), exists, address);
     assert_refused(&cluster, members.replace(b, "m0", "x:1"), exists, name);
@@ -64,7 +67,9 @@ fn a_name_or_an_address_twice() {
 #[test]
 fn an_invalid_argument_or_too_many_invitations() {
     let cluster = found(1);
-    let (members, id, invalid) = (cluster.at(0).members(), cluster.id(0), Error::is_invalid);
+    let members = cluster.at(0).members();
+    let id = cluster.id(0);
+    let invalid = Error::is_invalid;
     let index = cluster.at(0).status().raft.last_index;
     assert_refused(&cluster, members.replace(id, "", "x:1"), invalid, "the name is empty");
     assert_refused(&cluster, members.invite("x".repeat(256), "x:1"), invalid, "255");
@@ -84,7 +89,8 @@ fn an_invalid_argument_or_too_many_invitations() {
 #[test]
 fn the_last_voter_or_a_lagging_learner() {
     let cluster = found(1);
-    let (members, id) = (cluster.at(0).members(), cluster.id(0));
+    let members = cluster.at(0).members();
+    let id = cluster.id(0);
     let learner = succeed(|| members.invite("m1", "m1:1"));
     for change in [members.remove(id), members.demote(id)] {
         assert_refused(&cluster, change, Error::is_no_quorum, "\"m0\" is the last voter");
@@ -100,7 +106,8 @@ fn the_last_voter_or_a_lagging_learner() {
 fn a_change_that_leaves_no_quorum() {
     let cluster = found(3);
     let [leader, follower, down] = cluster.roles();
-    let (members, down_id) = (cluster.at(follower).members(), cluster.id(down));
+    let members = cluster.at(follower).members();
+    let down_id = cluster.id(down);
     cluster.crash(down).wait().unwrap();
     let text = format!("would have no quorum, because it would lack m{down}:");
     for id in [cluster.id(follower), cluster.id(leader)] {
@@ -117,9 +124,11 @@ fn a_change_that_leaves_no_quorum() {
 fn the_address_of_a_stranger() {
     let cluster = found(3);
     let [leader, moved, _] = cluster.roles();
-    let (members, id) = (cluster.at(leader).members(), cluster.id(moved));
+    let members = cluster.at(leader).members();
+    let id = cluster.id(moved);
     // It has the same name, but no data.
-    let (copy, stranger) = (3, 4);
+    let copy = 3;
+    let stranger = 4;
     let config = Config::new(name(moved), cluster.dir(copy)).address("copy:1");
     cluster.start_with(copy, config).wait().unwrap();
     let config = bare_config(&cluster, stranger).address("stranger:1").found_if_all_empty(true);

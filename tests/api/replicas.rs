@@ -51,7 +51,8 @@ pub(crate) fn bare_config(cluster: &LocalCluster, member: usize) -> Config {
 
 /// Starts another replica, waits until it votes, and returns its id.
 pub(crate) fn add_voter(cluster: &LocalCluster) -> NodeId {
-    let (members, voters) = (cluster.at(cluster.leader()).members(), cluster.running().len() + 1);
+    let members = cluster.at(cluster.leader()).members();
+    let voters = cluster.running().len() + 1;
     succeed(|| members.set_voters(voters));
     let member = cluster.add().wait().unwrap();
     cluster.settle(cluster.running().len());

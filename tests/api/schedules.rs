@@ -37,7 +37,8 @@ async fn next_job(store: &Store, queue: &str) -> Result<SystemTime> {
 /// SCH-1, SCH-2
 async fn several_runners_enqueue_each_due_time_once(via: Via) -> Result<()> {
     let (_cluster, stores) = via.open(3);
-    let (mut stops, mut runners) = (Vec::new(), Vec::new());
+    let mut stops = Vec::new();
+    let mut runners = Vec::new();
     for store in &stores {
         let (stop, stopped) = oneshot::channel::<()>();
         let tick = Schedule::every("tick", INTERVAL, store.typed::<u8>().queue("q").enqueue(&7));
@@ -61,7 +62,8 @@ async fn several_runners_enqueue_each_due_time_once(via: Via) -> Result<()> {
 /// SCH-5, SCH-7
 async fn only_an_unfinished_job_holds_back_the_next_one(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
-    let (jobs, session) = (store.queue("q"), store.session(TTL).await?);
+    let jobs = store.queue("q");
+    let session = store.session(TTL).await?;
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(86_400);
     let schedules = store.schedules().with_clock(move || now);
     let job = jobs.enqueue("v").priority(3);

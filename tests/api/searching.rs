@@ -34,8 +34,10 @@ fn calls_that_start_during_the_search_complete_after_it() {
     cluster.network().set_outage("m1:1", Outage::Incoming);
     cluster.start(1).wait().unwrap();
     assert_unavailable(&cluster, 1, "the seeds [\"m0:1\"] have not answered");
-    let (node, store) = (cluster.at(1), cluster.store_at(1));
-    let (id, changes) = (node.id(), node.members().watch());
+    let node = cluster.at(1);
+    let store = cluster.store_at(1);
+    let id = node.id();
+    let changes = node.members().watch();
     let mut watcher = store.watch("k").start().unwrap();
     let early = cluster.store_at(0).put("k", "early").wait().unwrap().header;
     let put = begin(store.put("k", "late"));
@@ -86,10 +88,12 @@ fn a_member_does_not_join_a_cluster_with_another_id() {
         .start_with(0, bare_config(&cluster, 0).address("m0:1").found_if_all_empty(true))
         .wait()
         .unwrap();
-    let (other, before) = (cluster.at(0).status().cluster, summary(&cluster.settle(1)));
+    let other = cluster.at(0).status().cluster;
+    let before = summary(&cluster.settle(1));
 
     cluster.start(1).wait().unwrap();
-    let (id, files) = (cluster.id(1), contents(&cluster.dir(1)));
+    let id = cluster.id(1);
+    let files = contents(&cluster.dir(1));
     let reason = format!("is in cluster {other}, and the data of this node is of cluster {own}");
     assert_unavailable(&cluster, 1, &reason);
     wait_for_warning(&cluster, 1, &reason);

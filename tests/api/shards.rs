@@ -41,7 +41,8 @@ async fn a_member_registers_again_and_the_newest_of_a_name_counts(via: Via) -> a
     let mut watcher = group.watch().await?;
     assert_eq!(watcher.next().await.unwrap()?, []);
     let join = group.join("a/1", "old").ttl(TTL);
-    let (handle, old) = (join.handle(), tokio::spawn(join));
+    let handle = join.handle();
+    let old = tokio::spawn(join);
     wait_for_members(&mut watcher, &["a/1=old"]).await?;
 
     let first = group.members().await?.remove(0);
@@ -105,8 +106,8 @@ async fn two_workers_share_the_shards_and_hand_them_over(via: Via) -> anyhow::Re
     let store = whole.scoped("t/").restricted(access.clone());
     let shards = store.restricted(access.read_only()).shards("s", 4);
     let start = |name| {
-        let (service, (stop, stopped)) =
-            (ShardedService { store: store.clone(), name }, oneshot::channel());
+        let service = ShardedService { store: store.clone(), name };
+        let (stop, stopped) = oneshot::channel();
         (stop, tokio::spawn(async move { service.run(stopped).await }))
     };
     let mut watcher = shards.watch().await?;
@@ -136,9 +137,12 @@ async fn another_count_is_refused_until_a_reset(via: Via) -> anyhow::Result<()> 
         shard.stopping().await;
         Ok(())
     };
-    let (two, three) = (store.shards("s", 2), store.shards("s", 3));
-    let (mut watcher, run) = (two.watch().await?, two.run("a", work));
-    let (handle, running) = (run.handle(), tokio::spawn(run));
+    let two = store.shards("s", 2);
+    let three = store.shards("s", 3);
+    let mut watcher = two.watch().await?;
+    let run = two.run("a", work);
+    let handle = run.handle();
+    let running = tokio::spawn(run);
     let owners = wait_for_owners(&mut watcher, "aa").await?;
     assert_says(&three.run("a", work).await.unwrap_err(), "\"s\" has 2 shards, not 3");
     assert!(three.owner(0).await.unwrap_err().is_invalid());
@@ -165,7 +169,8 @@ fn a_worker_runs_without_a_runtime(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let (sender, received) = std::sync::mpsc::channel();
     let run = store.shards("s", 1).run("a", async move |shard| sender.send(shard));
-    let (handle, running) = (run.handle(), std::thread::spawn(|| run.wait()));
+    let handle = run.handle();
+    let running = std::thread::spawn(|| run.wait());
     let shard = received.recv_timeout(TIMEOUT).unwrap();
     shard.store().put("k", "").wait()?;
     handle.stop();

@@ -31,7 +31,8 @@ impl Write for LogText {
 fn wait_for_warning(store: &Store, texts: &[&str]) {
     // With only one subscriber, `tracing` disables the events that other threads reach first.
     log_events::record();
-    let (log, started) = (LogText::default(), Instant::now());
+    let log = LogText::default();
+    let started = Instant::now();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
     let _default = tracing::subscriber::set_default(subscriber.finish());
@@ -53,8 +54,8 @@ fn a_slow_disk_is_named_in_the_span_of_the_caller_in_a_timeout_and_in_an_alarm()
     let cluster = open_with(1, move |_, config| {
         config.vfs(disk.clone()).election_timeout(TIMEOUT).slow_call_threshold(THRESHOLD)
     });
-    let (store, client) =
-        (cluster.store_at(0), cluster.client("worker", Access::all()).wait().unwrap());
+    let store = cluster.store_at(0);
+    let client = cluster.client("worker", Access::all()).wait().unwrap();
     client.put("k", "v").wait().unwrap();
     faults.block_syncs();
     wait_for_warning(&store, &["a call was slow", "member=\"m0\"", "disk_ms=", "quorum_ms=0"]);

@@ -93,7 +93,8 @@ fn a_member_becomes_ready_with_a_leader() {
 #[test]
 fn a_member_without_a_quorum_returns_its_own_state() {
     let cluster = open_without_quorum(|_, config| config);
-    let (node, store) = (cluster.at(0), cluster.store_at(0));
+    let node = cluster.at(0);
+    let store = cluster.store_at(0);
     let status = node.status();
     assert_eq!((status.name.as_str(), status.raft.leader), ("m0", None));
     assert_ne!(status.raft.role, Role::Leader);

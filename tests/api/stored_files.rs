@@ -71,7 +71,8 @@ fn fill_queue(store: &Store, name: &str, lease: LeaseId) {
 
 fn take_snapshot(cluster: &LocalCluster) {
     let node = cluster.at(0);
-    let (applied, attributes) = (node.status().raft.applied, node.store().attributes());
+    let applied = node.status().raft.applied;
+    let attributes = node.store().attributes();
     attributes.put("padding", vec![0_u8; SNAPSHOT_LOG_BYTES.into()]).wait().unwrap();
     cluster.wait_until("a snapshot", || node.status().disk.snapshot_index > applied);
     attributes.delete("padding").wait().unwrap();

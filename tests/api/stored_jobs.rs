@@ -63,7 +63,8 @@ fn a_restore_keeps_the_jobs_in_all_states_with_their_delays(via: Via) {
     soon.enqueue("first").delay(Duration::from_millis(500)).wait().unwrap();
     block_on(take(&soon)).unwrap();
     soon.enqueue("second").id("second").delay(Duration::from_secs(1)).wait().unwrap();
-    let (backup, copy) = (old.path("backup"), old.path("copy"));
+    let backup = old.path("backup");
+    let copy = old.path("copy");
     old.at(0).backup(&backup).wait().unwrap();
     let reader = BackupReader::open(&backup).unwrap();
     Backup::write(&copy, reader.head(), reader.versions()).unwrap();
@@ -71,7 +72,8 @@ fn a_restore_keeps_the_jobs_in_all_states_with_their_delays(via: Via) {
     for file in [backup, copy] {
         let new = open_restored(1, &file);
         let store = via.store(&new, 0);
-        let (jobs, soon) = (store.queue("jobs"), store.queue("soon"));
+        let jobs = store.queue("jobs");
+        let soon = store.queue("soon");
         let remaining = soon.info("second").wait().unwrap().unwrap().remaining;
         assert!(remaining <= Some(Duration::from_secs(1)), "{remaining:?} in {file:?}");
         assert_job_in_each_state(&jobs);

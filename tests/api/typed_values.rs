@@ -26,7 +26,8 @@ struct Resize {
 async fn a_typed_queue_delivers_values(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(Duration::from_secs(60)).await?;
-    let (jobs, done) = (store.typed::<Resize>().queue("jobs"), store.typed::<u32>());
+    let jobs = store.typed::<Resize>().queue("jobs");
+    let done = store.typed::<u32>();
     jobs.enqueue(&Resize { width: 2 }).priority(5).await?;
     store.txn().then(jobs.enqueue(&Resize { width: 1 }).priority(1)).await?;
     assert_eq!(jobs.counts().await?.len(), 2);
@@ -77,7 +78,8 @@ async fn typed_requests_have_options_and_are_operations_of_transactions(
 ) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let sizes = store.scoped("sizes/").typed::<Resize>();
-    let (small, large) = (Resize { width: 1 }, Resize { width: 9 });
+    let small = Resize { width: 1 };
+    let large = Resize { width: 9 };
     let first = sizes.put("a", &small).await?.header.revision;
     let done = store
         .txn()
@@ -99,7 +101,8 @@ async fn typed_requests_have_options_and_are_operations_of_transactions(
     assert_eq!(sum.await?.value, Some(10));
 
     // JSON has no keys that are lists.
-    let (maps, map) = (store.typed::<BTreeMap<Vec<u8>, u8>>(), BTreeMap::from([(vec![1], 1)]));
+    let maps = store.typed::<BTreeMap<Vec<u8>, u8>>();
+    let map = BTreeMap::from([(vec![1], 1)]);
     assert!(store.txn().then(maps.put("map", &map)).await.unwrap_err().is_invalid());
     assert!(maps.queue("maps").enqueue(&map).await.unwrap_err().is_invalid());
     assert_eq!(store.range("map".."mb").await?.count, 0);

@@ -181,7 +181,8 @@ fn every_write_that_needs_values_gets_them_on_all_members() {
 fn keys_counts_hashes_and_compactions_read_no_file() {
     let (disk, faults) = FaultyDisk::new();
     let cluster = cold_cluster(1, 200, move |config| config.vfs(disk.clone()));
-    let (store, all) = (cluster.store_at(0), || KeyRange::prefix("key/"));
+    let store = cluster.store_at(0);
+    let all = || KeyRange::prefix("key/");
     faults.exhaust_files(true);
     assert_eq!(store.range(all()).keys_only().wait().unwrap().kvs.len(), 200);
     assert_eq!(store.range(all()).count_only().wait().unwrap().count, 200);
@@ -263,7 +264,8 @@ fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
     let cluster = cold_cluster(3, KEYS, |config| {
         config.scrub_interval(Duration::from_millis(10)).max_snapshots(1)
     });
-    let (mut rng, mut damages) = (fastrand::Rng::with_seed(36), 0);
+    let mut rng = fastrand::Rng::with_seed(36);
+    let mut damages = 0;
     while damages < repetitions(10_000) {
         // One member always has each value.
         let spared = rng.usize(..3);
@@ -285,7 +287,8 @@ fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
         };
         (0..3).filter(|_| rng.bool()).for_each(read_all);
         for (member, path) in &damaged {
-            let (node, dir) = (cluster.at(*member), cluster.dir(*member));
+            let node = cluster.at(*member);
+            let dir = cluster.dir(*member);
             let is_whole = || node.status().disk.history_file_bytes == history_bytes(&dir);
             cluster.wait_until("the rewrite", || !path.exists() && is_whole());
         }
@@ -322,7 +325,8 @@ fn a_response_that_is_too_large_for_a_client_reads_no_value() {
     }
     evict(&cluster, &[0]);
     history_files(&cluster.dir(0)).iter().for_each(|path| drop(fs::remove_file(path)));
-    let (client, all) = (cluster.connect(&[0], "worker", Access::all()), KeyRange::prefix("key/"));
+    let client = cluster.connect(&[0], "worker", Access::all());
+    let all = KeyRange::prefix("key/");
     let errors = [
         client.range(all.clone()).wait().unwrap_err(),
         client.txn().then((Op::put("k", ""), Op::range(all.clone()))).wait().unwrap_err(),
@@ -338,9 +342,11 @@ fn a_response_that_is_too_large_for_a_client_reads_no_value() {
 fn a_follower_beyond_the_log_keeps_its_files_and_loses_deleted_keys() {
     let cluster = cold_cluster(3, 2000, |config| config.autopilot(false));
     let [leader, follower, _] = cluster.roles();
-    let (applied, dir) = (cluster.at(follower).status().raft.applied, cluster.dir(follower));
+    let applied = cluster.at(follower).status().raft.applied;
+    let dir = cluster.dir(follower);
     cluster.stop(follower).wait().unwrap();
-    let (store, before) = (cluster.store_at(leader), history_bytes(&dir));
+    let store = cluster.store_at(leader);
+    let before = history_bytes(&dir);
     store.delete(key(1990)..key(2000)).wait().unwrap();
     fill(&store, 0..20);
     store.compact(store.header().unwrap().revision).physical().wait().unwrap();
@@ -361,7 +367,8 @@ fn a_follower_beyond_the_log_keeps_its_files_and_loses_deleted_keys() {
 fn the_directory_shrinks_after_a_compaction_without_further_writes() {
     let config = |config: Config| hasty(config).snapshot_count(1000).snapshot_log_bytes(256 << 10);
     let cluster = open_with(1, move |_, it| config(it));
-    let (store, dir) = (cluster.store_at(0), cluster.dir(0));
+    let store = cluster.store_at(0);
+    let dir = cluster.dir(0);
     fill(&store, 0..20_000);
     store.delete(key(1000)..key(19_000)).wait().unwrap();
     let revision = store.put("k", "v").wait().unwrap().header.revision;
@@ -394,7 +401,8 @@ fn a_member_opens_again_after_the_values_of_a_lost_file_are_compacted() {
     let cluster = cold_cluster(1, 200, hasty);
     cluster.stop(0).wait().unwrap();
     cluster.start_with(0, cluster.config(0).snapshot_count(1_000)).wait().unwrap();
-    let (store, path) = (cluster.store_at(0), history_files(&cluster.dir(0)).remove(0));
+    let store = cluster.store_at(0);
+    let path = history_files(&cluster.dir(0)).remove(0);
     fs::write(&path, "").unwrap();
     assert!(store.get(key(0)).wait().unwrap_err().is_corrupt());
     let saved = cluster.at(0).status().raft.applied;
@@ -416,7 +424,8 @@ fn a_job_whose_value_is_lost_fails_and_does_not_block_its_queue() {
         let cluster = open_with(1, |_, config| hasty(on_disk(config)));
         let client = cluster.connect(&[0], "worker", Access::all());
         let store = if is_client { client } else { cluster.store_at(0) };
-        let (queue, session) = (store.queue("q"), store.session(TIMEOUT).wait().unwrap());
+        let queue = store.queue("q");
+        let session = store.session(TIMEOUT).wait().unwrap();
         for number in 0..2 {
             // Damage affects a whole block, so each value has a snapshot of its own.
             queue.enqueue(value_of(number)).wait().unwrap();

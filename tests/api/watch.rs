@@ -48,7 +48,8 @@ fn every_revision_arrives_once_and_in_order(via: Via) {
     let watcher = store.watch(KeyRange::prefix("k/")).start().unwrap();
     let single = store.watch("k/0").start().unwrap();
     let follow = |mut watcher: Watcher, count| thread::spawn(move || take(&mut watcher, count));
-    let (all, one) = (follow(watcher, WRITERS * PUTS), follow(single, PUTS));
+    let all = follow(watcher, WRITERS * PUTS);
+    let one = follow(single, PUTS);
     let mut written = thread::scope(|scope| {
         let writers: Vec<_> = (0..WRITERS)
             .map(|writer| {

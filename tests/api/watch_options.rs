@@ -135,7 +135,8 @@ fn a_set_delivers_batches_progress_and_ends(via: Via) {
 
 async fn a_cache_follows_its_range(via: Via) -> anyhow::Result<()> {
     let (_cluster, stores) = via.open(3);
-    let (here, there) = (stores[0].clone(), stores[1].clone());
+    let here = stores[0].clone();
+    let there = stores[1].clone();
     put(&there, "c/a", "1");
     let cache = here.cache(KeyRange::prefix("c/")).await?;
     assert_eq!(cache.get("c/a")?.unwrap().value(), b"1");
@@ -174,7 +175,8 @@ fn chunks_have_one_revision(via: Via) {
 async fn chunks_are_a_stream_whose_futures_can_be_dropped(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     put_many(&store, 20, 1);
-    let (mut chunks, mut kvs) = (store.chunks(..).chunk_keys(1).await?, Vec::new());
+    let mut chunks = store.chunks(..).chunk_keys(1).await?;
+    let mut kvs = Vec::new();
     loop {
         tokio::select! {
             chunk = chunks.next() => match chunk {

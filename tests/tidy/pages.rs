@@ -160,7 +160,8 @@ fn rule_ids(text: &str) -> Vec<(usize, String)> {
 fn check_test_names(tree: &SourceTree) -> Vec<String> {
     let begins_with_id = |name: &str| {
         let mut words = name.split('_');
-        let (first, second) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        let first = words.next().unwrap_or_default();
+        let second = words.next().unwrap_or_default();
         let is_number = |word: &str| word.parse::<u32>().is_ok();
         first.strip_prefix('r').is_some_and(is_number)
             || FAMILIES.contains(&&*first.to_ascii_uppercase()) && is_number(second)
@@ -277,7 +278,8 @@ fn every_path_that_a_page_names_exists() {
 
 #[test]
 fn the_readme_is_short_and_shows_the_commands_that_ci_runs() {
-    let (readme, ci) = (include_str!("../../README.md"), include_str!("../../.ci/run"));
+    let readme = include_str!("../../README.md");
+    let ci = include_str!("../../.ci/run");
     assert!(readme.lines().count() <= 170, "{} lines", readme.lines().count());
     let ci = ci.replace(" --locked", "");
     for command in ["cargo run --release --example quickstart", "cargo test --workspace"] {

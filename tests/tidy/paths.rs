@@ -18,7 +18,8 @@ pub(crate) fn used_paths(file: &str, code: &str) -> Vec<UsedPath> {
         }
     }
     for at in occurrences(code, "super::").filter(|at| !code[..*at].ends_with("super::")) {
-        let (mut from, mut base) = (at, home.clone());
+        let mut from = at;
+        let mut base = home.clone();
         while code[from..].starts_with("super::") {
             base.pop();
             from += "super::".len();

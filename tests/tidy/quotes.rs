@@ -32,7 +32,8 @@ fn code_blocks(page: &str) -> Vec<CodeBlock<'_>> {
                 block.text.push('\n');
             }
             (None, Some(info)) => {
-                let (line, text) = (number + 1, String::new());
+                let line = number + 1;
+                let text = String::new();
                 found.push(CodeBlock { line, info, text, closed: false });
             }
             (None, None) => {}

@@ -63,7 +63,8 @@ fn check_layers(tree: &SourceTree) -> Vec<String> {
         // Imports of re-exports from `lib.rs` are rejected, because they hide the item's layer.
         let used = used_paths(path, &file.shipped).into_iter();
         for used in used.filter(|used| layer_of(&used.path).is_none_or(|other| other > own)) {
-            let (line, item) = (line_of(&file.shipped, used.position), used.path.join("::"));
+            let line = line_of(&file.shipped, used.position);
+            let item = used.path.join("::");
             errors.push(format!("{}:{line}: {item} is not below {}", file.path, LAYERS[own]));
         }
     }

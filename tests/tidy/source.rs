@@ -202,12 +202,15 @@ fn blank_comments_and_literals(text: &str) -> String {
 }
 
 fn block_comment_len(rest: &[u8]) -> usize {
-    let (mut at, mut depth) = (0, 0_usize);
+    let mut at = 0;
+    let mut depth = 0_usize;
     while at < rest.len() {
         if rest[at..].starts_with(b"/*") {
-            (at, depth) = (at + 2, depth + 1);
+            at = at + 2;
+            depth = depth + 1;
         } else if rest[at..].starts_with(b"*/") {
-            (at, depth) = (at + 2, depth - 1);
+            at = at + 2;
+            depth = depth - 1;
         } else {
             at += 1;
         }
@@ -276,7 +279,8 @@ fn test_item_ranges(code: &str) -> Vec<Range<usize>> {
 
 /// Returns the end of the item that starts at `from`, after its closing brace or semicolon.
 fn item_end(code: &str, from: usize) -> usize {
-    let (mut round, mut curly) = (0, 0);
+    let mut round = 0;
+    let mut curly = 0;
     for (at, byte) in code.bytes().enumerate().skip(from) {
         match byte {
             b'(' | b'[' => round += 1,

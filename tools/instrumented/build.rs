@@ -126,7 +126,8 @@ fn find_files(root: &Path, folder: &str, paths: &mut Vec<String>) -> Result<()> 
 
 /// Returns the bug patches grouped by file, and the source code of one test for each bug.
 fn parse(descriptions: &str) -> (Changes<'_>, String) {
-    let (mut files, mut tests) = (BTreeMap::<_, Vec<_>>::new(), String::new());
+    let mut files = BTreeMap::<_, Vec<_>>::new();
+    let mut tests = String::new();
     for description in descriptions.split("=== ").skip(1) {
         let mut parts = description.split("\n--- ");
         let mut head = parts.next().unwrap_or_default().lines();
@@ -161,7 +162,8 @@ fn add_bugs(path: &str, text: &str, changes: &[BugPatch<'_>]) -> String {
             ),
         }
     }
-    let (mut result, mut copied) = (String::new(), 0);
+    let mut result = String::new();
+    let mut copied = 0;
     for ((start, end), bugs) in functions {
         let body = format!("\n{}\n", lines[start..end].join("\n"));
         result += &lines[copied..start].join("\n");

@@ -55,7 +55,8 @@ fn selected(arguments: &ArgMatches) -> KeyRange {
 
 /// Returns whether there was a key to delete.
 pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let (store, range) = (cluster.store(out)?, selected(arguments));
+    let store = cluster.store(out)?;
+    let range = selected(arguments);
     // A client can have the right to delete keys, but not to read them.
     match store.range(range.clone()).count_only().wait().map(|found| found.count) {
         Ok(0) => {
@@ -99,8 +100,8 @@ fn first_names(all: &[Bytes]) -> String {
 
 /// Returns whether the lease has existed.
 pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let (store, lease) =
-        (cluster.store(out)?, *arguments.get_one::<LeaseId>("lease").expect("it is required"));
+    let store = cluster.store(out)?;
+    let lease = *arguments.get_one::<LeaseId>("lease").expect("it is required");
     let found = store.time_to_live(lease).keys().wait()?;
     if found.granted.is_none() {
         out.note("the lease does not exist, or this client may not see it");
@@ -116,7 +117,8 @@ pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
         ControlFlow::Continue(())
     })?;
     let keys = Vec::from_iter(found.keys.iter().filter(|key| !is_reserved(key)).cloned());
-    let (locks, keys) = (first_names(&locks), first_names(&keys));
+    let locks = first_names(&locks);
+    let keys = first_names(&keys);
     out.confirm(format_args!(
         "end the session {lease} with its claims, release the locks {locks}, and delete the keys \
          {keys}"
@@ -132,7 +134,8 @@ pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
         out.rows(overview.queues.iter().map(rows::queue));
         return Ok(true);
     };
-    let (store, scope) = (cluster.store(out)?, bytes(arguments, "scope"));
+    let store = cluster.store(out)?;
+    let scope = bytes(arguments, "scope");
     let name = bytes(arguments, "queue").expect("it is required");
     let queue = scope.map_or_else(|| store.clone(), |scope| store.scoped(scope)).queue(name);
     if command == "list" {
@@ -157,7 +160,8 @@ pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
         return Ok(false);
     }
     if command == "delete" {
-        let (count, name) = (ids.len(), escape(name));
+        let count = ids.len();
+        let name = escape(name);
         out.confirm(format_args!(
             "delete {count} dead jobs of the queue {name}, with their values"
         ))?;

@@ -71,7 +71,8 @@ impl Cluster {
     pub(crate) fn ask_all(&self) -> Result<Receiver<NodeAnswer>> {
         let (sender, answers) = channel();
         for (address, admin) in quorate_tcp::administer(&self.endpoints, self.tls.as_ref())? {
-            let (sender, admin) = (sender.clone(), admin.timeout(self.timeout));
+            let sender = sender.clone();
+            let admin = admin.timeout(self.timeout);
             thread::Builder::new().spawn(move || {
                 let answer = admin.summary().map(|summary| ClusterNode { address, admin, summary });
                 drop(sender.send(answer.map_err(|error| (address, error))));
@@ -97,7 +98,8 @@ impl Cluster {
             .into());
         }
         if let Some(age) = node.summary.data_age {
-            let (name, age) = (&node.summary.name, age.as_secs());
+            let name = &node.summary.name;
+            let age = age.as_secs();
             out.note(format_args!(
                 "warning: no quorum has confirmed {name}: its data is at least {age} s old"
             ));
@@ -112,7 +114,8 @@ impl Cluster {
         &self,
         answers: impl IntoIterator<Item = NodeAnswer>,
     ) -> Result<ClusterNode> {
-        let (mut nodes, mut failures) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut failures = Vec::new();
         for answer in answers {
             match (answer, &self.node) {
                 (Ok(node), Some(name)) if node.summary.name == *name => return Ok(node),

@@ -38,7 +38,8 @@ fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool
         "verify" => return verify(&open(arguments, INPUT, out)?, out),
         "log" => return log(&open(arguments, INPUT, out)?, arguments, out),
         "diff" => {
-            let (left, right) = (load(arguments, INPUT, out)?, load(arguments, OTHER_INPUT, out)?);
+            let left = load(arguments, INPUT, out)?;
+            let right = load(arguments, OTHER_INPUT, out)?;
             let differences = left.diff(&right, range(arguments), revision(arguments))?;
             return Ok(!out.rows(differences.map(|it| rows::difference(&it))));
         }
@@ -91,7 +92,8 @@ fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     // A conflict in clap would miss a `--json` before the command.
     let is_raw = name == "get" && arguments.get_flag("raw");
     ensure!(!(is_raw && arguments.get_flag("json")), "--raw cannot be used with --json");
-    let (mut exists, mut is_intact) = (false, true);
+    let mut exists = false;
+    let mut is_intact = true;
     let mut print = |out: &mut Output, row| {
         exists = true;
         let mut is_open = true;
@@ -163,10 +165,12 @@ pub(crate) fn load(
     out: &mut Output,
 ) -> Result<StoredState> {
     let state = open(arguments, names, out)?.state()?;
-    let (status, path) = (state.status(), path_of(arguments, names[0]).display());
+    let status = state.status();
+    let path = path_of(arguments, names[0]).display();
     status.damage.iter().for_each(|damage| out.note(format_args!("warning: {damage}")));
     if let (Some(directory), Some(summary)) = (&status.directory, &status.state) {
-        let (applied, last) = (summary.applied, directory.last_index);
+        let applied = summary.applied;
+        let last = directory.last_index;
         let ends = format!("warning: the state of {path} ends at log entry {applied}");
         if applied < directory.committed {
             out.note(format_args!("{ends} of {last}, because of the damage"));

@@ -56,7 +56,8 @@ pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
         File::open(path).with_context(|| format!("cannot open {}", path.display()))
     };
     let path = arguments.get_one::<PathBuf>("from");
-    let (backup, node) = (path.map(open).transpose()?, cluster.only_node()?);
+    let backup = path.map(open).transpose()?;
+    let node = cluster.only_node()?;
     let name = &node.summary.name;
     let result = match backup {
         Some(file) => {

@@ -111,7 +111,8 @@ impl Output {
     pub(crate) fn progress(&self) -> impl Fn(InspectProgress) + Send + Sync + 'static {
         let style = |text| ProgressStyle::with_template(text).expect("the template is valid");
         let known = style("{wide_bar} {bytes} of {total_bytes}, {eta} left");
-        let (unknown, bar) = (style("{spinner} {bytes} read"), self.bar.clone());
+        let unknown = style("{spinner} {bytes} read");
+        let bar = self.bar.clone();
         move |progress| {
             if progress.read_bytes < LONG_WORK_BYTES || bar.is_hidden() {
                 return;

@@ -28,7 +28,8 @@ pub(crate) fn parse_key(text: &str) -> Result<Vec<u8>, &'static str> {
     const INVALID: &str =
         r"a backslash must begin \\ or \xNN: double it, or pass a value as the standard input";
     let digit = |digit: u8| char::from(digit).to_digit(16).ok_or(INVALID);
-    let (mut key, mut rest) = (Vec::new(), text.as_bytes());
+    let mut key = Vec::new();
+    let mut rest = text.as_bytes();
     loop {
         let (byte, len) = match *rest {
             [] => return Ok(key),

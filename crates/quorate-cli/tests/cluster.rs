@@ -58,13 +58,17 @@ struct Deployment {
 impl Deployment {
     fn start() -> Self {
         let ports = || NAMES.map(|_| format!("127.0.0.1:{}", reserve_port()));
-        let (members, clients) = (TestAuthority::new(), TestAuthority::new());
-        let (mut processes, member_ports, endpoints) = (ProcessCluster::new(), ports(), ports());
+        let members = TestAuthority::new();
+        let clients = TestAuthority::new();
+        let mut processes = ProcessCluster::new();
+        let member_ports = ports();
+        let endpoints = ports();
         ["operator", "worker", "guest", "stranger"]
             .iter()
             .for_each(|name| clients.issue(name, 2090));
         let ca = clients.dir().join("ca.pem").display().to_string();
-        let (seeds, tls) = (member_ports.join(","), members.dir().display().to_string());
+        let seeds = member_ports.join(",");
+        let tls = members.dir().display().to_string();
         for (at, name) in NAMES.into_iter().enumerate() {
             members.issue(name, 2090);
             let mut command = Command::new(env::current_exe().unwrap());
@@ -153,7 +157,8 @@ fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
     for (command, key) in
         [("keys", ""), ("get", " color"), ("history", " color"), ("usage", ""), ("locks", "")]
     {
-        let (line, in_backup) = (&format!("{command}{key}"), format!("{command} saved{key}"));
+        let line = &format!("{command}{key}");
+        let in_backup = format!("{command} saved{key}");
         assert_eq!(cluster.check(line, 0, ""), cluster.check(&in_backup, 0, ""));
     }
 
@@ -250,7 +255,8 @@ fn all_members_are_lost_and_restored(cluster: &mut Deployment) {
     for name in NAMES {
         cluster.processes.restart(name).wait_for("listening for clients");
     }
-    let (root, data) = (cluster.processes.root(), cluster.processes.dir("b").join("data"));
+    let root = cluster.processes.root();
+    let data = cluster.processes.dir("b").join("data");
     let saved = fs::read(root.join("saved")).unwrap();
     fs::write(root.join("cut"), &saved[..saved.len() / 2]).unwrap();
     cluster.check("found --node b --from cut", 1, "did not found a cluster");

@@ -20,7 +20,8 @@ fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 /// Checks the exit code and the output of a command, and that it changes no input.
 #[track_caller]
 fn check(root: &Path, line: &str, code: i32, expected: &str) {
-    let (before, mut command) = (files(root), Command::new(env!("CARGO_BIN_EXE_quorate")));
+    let before = files(root);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let out = command.current_dir(root).args(line.split(' ')).output().unwrap();
     let text = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
     assert!(out.status.code() == Some(code) && text.contains(expected), "{line}: {text}");

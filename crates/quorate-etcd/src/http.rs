@@ -76,9 +76,11 @@ async fn run_probe(
     probe: &'static str,
     checks: &'static [HealthCheck],
 ) -> (StatusCode, String) {
-    let (mut report, mut has_failed) = (String::new(), false);
+    let mut report = String::new();
+    let mut has_failed = false;
     for check in checks.iter().filter(|it| !has_parameter(&uri, "exclude", Some(it.name()))) {
-        let (name, problem) = (check.name(), state.run_check(*check).await);
+        let name = check.name();
+        let problem = state.run_check(*check).await;
         let status = if problem.is_some() { "error" } else { "success" };
         let labels = [("type", probe), ("name", name), ("status", status)];
         metrics::counter!("etcd_server_healthchecks_total", &labels).increment(1);
@@ -104,7 +106,8 @@ fn has_parameter(uri: &Uri, name: &str, value: Option<&str>) -> bool {
 }
 
 async fn version() -> impl IntoResponse {
-    let (server, cluster) = (grpc::VERSION, grpc::CLUSTER_VERSION);
+    let server = grpc::VERSION;
+    let cluster = grpc::CLUSTER_VERSION;
     // The fields have the order of etcd, because scripts cut this text.
     let body =
         format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{cluster}"}}"#);

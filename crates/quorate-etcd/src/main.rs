@@ -66,7 +66,8 @@ async fn run() -> Result<()> {
             tcp_proxy::run(&settings_of(table::GATEWAY, flags, LevelFilter::INFO)?).await
         }
         None if flags.get_flag(command_line::VERSION) => {
-            let (api, own) = (quorate_etcd::grpc::VERSION, env!("CARGO_PKG_VERSION"));
+            let api = quorate_etcd::grpc::VERSION;
+            let own = env!("CARGO_PKG_VERSION");
             Ok(writeln!(stdout(), "etcd Version: {api}\nquorate-etcd Version: {own}")?)
         }
         None => run_member(&flags).await,

@@ -42,7 +42,8 @@ pub(crate) fn install() -> Result<PrometheusHandle> {
     let handle = recorder.handle();
     metrics::set_global_recorder(WithEtcdNames(recorder)).map_err(|error| anyhow!("{error}"))?;
     gauge!("process_start_time_seconds").set(UNIX_EPOCH.elapsed()?);
-    let (upkeep, mut interval) = (handle.clone(), tokio::time::interval(UPKEEP_INTERVAL));
+    let upkeep = handle.clone();
+    let mut interval = tokio::time::interval(UPKEEP_INTERVAL);
     tokio::spawn(async move {
         loop {
             interval.tick().await;
@@ -56,7 +57,8 @@ pub(crate) fn install() -> Result<PrometheusHandle> {
 pub(crate) async fn render(handle: &PrometheusHandle, node: &Node) -> String {
     record_status(&node.status(), grpc::is_learner(node).await);
     record_process();
-    let (page, id) = (handle.render(), node.id());
+    let page = handle.render();
+    let id = node.id();
     // The id can change, and the recorder would keep the series of each former one.
     format!("{page}# TYPE etcd_server_id gauge\netcd_server_id{{server_id=\"{id}\"}} 1\n")
 }

@@ -75,6 +75,7 @@ impl<T: Message + 'static, U: Message + Default + 'static> Codec for SmallBuffer
 }
 
 fn buffer_settings() -> BufferSettings {
-    let (initial_bytes, flush_bytes) = (512, 32 * 1024);
+    let initial_bytes = 512;
+    let flush_bytes = 32 * 1024;
     BufferSettings::new(initial_bytes, flush_bytes)
 }

@@ -110,7 +110,8 @@ async fn create_member(member: &MemberSettings, backup: &Path) -> Result<()> {
 /// The first member of a restored cluster that calls this records the first revision. No client has
 /// compacted the history until then.
 pub(crate) async fn report_outcome(node: &Node, data_dir: &Path) -> quorate::Result<()> {
-    let (current, attributes) = (RestoreMark::of_node(node), node.store().attributes());
+    let current = RestoreMark::of_node(node);
+    let attributes = node.store().attributes();
     let is_restored_cluster = current.revision.get() >= REVISION_BUMP;
     let stored = if is_restored_cluster { attributes.get(ORIGIN_ATTRIBUTE).await? } else { None };
     // A backup contains the attribute of its own cluster.
@@ -147,7 +148,8 @@ impl RestoreMark {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (cluster, revision) = str::from_utf8(bytes).ok()?.split_once(' ')?;
-        let (cluster, revision) = (cluster.parse().ok()?, revision.parse().ok()?);
+        let cluster = cluster.parse().ok()?;
+        let revision = revision.parse().ok()?;
         Some(Self { cluster: ClusterId::new(cluster), revision: Revision::new(revision) })
     }
 

@@ -47,7 +47,8 @@ pub(crate) fn for_clients(settings: &ServerSettings) -> Result<Option<TlsContext
 ///
 /// A member that listens only in plain text needs it to reach members with https URLs.
 pub(crate) fn for_peers(settings: &ServerSettings) -> Result<Option<Tls>> {
-    let (tls, urls) = (&settings.peer_tls, &settings.peer_urls);
+    let tls = &settings.peer_tls;
+    let urls = &settings.peer_urls;
     if tls.options.authorities.is_some() {
         for url in urls.iter().filter(|url| !url.is_https) {
             tracing::warn!(%url, "members need no certificate, because the URL is not https");
@@ -77,7 +78,8 @@ pub(crate) fn for_peers(settings: &ServerSettings) -> Result<Option<Tls>> {
 
 /// Returns the files of a self-signed certificate and its key. Creates them at the first start.
 fn generate(dir: &Path, urls: &[Url]) -> Result<(PathBuf, PathBuf)> {
-    let (certificate, key) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let certificate = dir.join("cert.pem");
+    let key = dir.join("key.pem");
     if Tls::without_verification(&certificate, &key).is_err() {
         let hosts = urls.iter().map(|url| url.host.trim_matches(['[', ']']).to_owned());
         let new = rcgen::generate_simple_self_signed(hosts.collect::<Vec<_>>())?;

@@ -137,7 +137,8 @@ impl SimBackend {
         self.member.store(core.address().node.get(), Ordering::Relaxed);
         self.term.store(core.term().get(), Ordering::Relaxed);
         self.format.store(core.format().get(), Ordering::Relaxed);
-        let (members, mut names) = (core.machine().members(), self.names.lock());
+        let members = core.machine().members();
+        let mut names = self.names.lock();
         if names.0 != members.version() || names.1.is_empty() {
             *names =
                 (members.version(), members.iter().map(|it| (it.id, it.name.clone())).collect());

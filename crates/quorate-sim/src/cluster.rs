@@ -51,7 +51,8 @@ use quorate::{Call, Error, NodeId, Result, Store};
 /// let another = |cluster: &Cluster| cluster.leader().is_some_and(|name| name != first);
 /// assert!(cluster.run_until(Duration::from_secs(60), another)?);
 /// let second = cluster.leader().unwrap();
-/// let (store, clock) = (cluster.store(&second)?, cluster.clock());
+/// let store = cluster.store(&second)?;
+/// let clock = cluster.clock();
 /// cluster.spawn(async move {
 ///     while store.get("color").await.is_err() {
 ///         clock.sleep(Duration::from_millis(50)).await;

@@ -177,7 +177,8 @@ struct FaultSchedule {
 /// use std::time::Duration;
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let (often, short) = (Duration::from_secs(2), Duration::from_millis(500));
+/// let often = Duration::from_secs(2);
+/// let short = Duration::from_millis(500);
 /// let faults = Faults::none()
 ///     .delay(Duration::from_micros(100)..Duration::from_millis(5))
 ///     .loss(10_000)
@@ -366,8 +367,9 @@ impl Profile {
             _ => self == profile,
         };
         let network = is_enabled(Self::Network);
-        let (crash, disk, clock) =
-            (is_enabled(Self::Crash), is_enabled(Self::Disk), is_enabled(Self::Clock));
+        let crash = is_enabled(Self::Crash);
+        let disk = is_enabled(Self::Disk);
+        let clock = is_enabled(Self::Clock);
         if network {
             faults = with_envelope_faults(faults, &mut rng);
         }
@@ -406,7 +408,9 @@ impl Profile {
 /// Adds lost, duplicated and delayed envelopes with random rates.
 fn with_envelope_faults(faults: Faults, rng: &mut SimRng) -> Faults {
     let mut rate = |max: u64| u32::try_from(rng.below(max)).unwrap_or_default();
-    let (loss, twice, late) = (rate(100_000), rate(50_000), rate(50_000));
+    let loss = rate(100_000);
+    let twice = rate(50_000);
+    let late = rate(50_000);
     let slowest = rng.duration(Duration::from_micros(200), Duration::from_millis(20));
     let max_straggler_delay = rng.duration(Duration::from_millis(1), Duration::from_secs(2));
     faults

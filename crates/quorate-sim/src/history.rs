@@ -192,7 +192,8 @@ impl History {
         op: Operation,
     ) -> usize {
         self.events += 1;
-        let (invoked, invoked_at) = (self.events, now);
+        let invoked = self.events;
+        let invoked_at = now;
         self.calls.push(RecordedCall { client, member, op, start, invoked, invoked_at, end: None });
         self.calls.len().saturating_sub(1)
     }

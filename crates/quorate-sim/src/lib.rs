@@ -17,11 +17,13 @@
 //! use std::time::Duration;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let (often, short) = (Duration::from_secs(2), Duration::from_millis(300));
+//! let often = Duration::from_secs(2);
+//! let short = Duration::from_millis(300);
 //! for seed in 0..3 {
 //!     let faults = Faults::none().loss(20_000).with(Fault::PowerLoss, often, short..often);
 //!     let cluster = Builder::new(Seed::new(seed)).faults(faults).build()?;
-//!     let (inside, clock) = (cluster.clone(), cluster.clock());
+//!     let inside = cluster.clone();
+//!     let clock = cluster.clock();
 //!     cluster.spawn(async move {
 //!         // The program under test increments a counter, and retries failed writes. When a member
 //!         // ends, its handles are closed, as in a process that crashes.

@@ -134,7 +134,8 @@ pub(super) struct OutputQueues {
 impl SimNode {
     /// Creates a machine with an empty disk. Its process is down.
     pub(super) fn new(id: NodeId, config: Config, address: String) -> Self {
-        let (settings, disk) = (Settings::new(&config), MemoryDisk::new());
+        let settings = Settings::new(&config);
+        let disk = MemoryDisk::new();
         Self {
             id,
             member: id,
@@ -228,7 +229,8 @@ impl SimNode {
 
     /// Returns the paths of the files in the member's snapshot directory with this extension.
     pub(super) fn files(&self, extension: &str) -> Vec<PathBuf> {
-        let (dir, mut paths) = (self.settings.data_dir.join("snap"), self.disk.paths());
+        let dir = self.settings.data_dir.join("snap");
+        let mut paths = self.disk.paths();
         paths.retain(|it| it.parent() == Some(&dir) && it.extension() == Some(extension.as_ref()));
         paths
     }

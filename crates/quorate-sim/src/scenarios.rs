@@ -104,7 +104,8 @@ fn a_waiter_acquires_a_lock_whose_release_was_compacted() {
     let without_pins = |config: Config| config.max_pinned_revisions(0);
     let scenario = Scenario::of(Builder::new(Seed::new(7)).config(without_pins));
     let [one, other] = &scenario.others;
-    let (own_session, other_session) = (scenario.session(one), scenario.session(other));
+    let own_session = scenario.session(one);
+    let other_session = scenario.session(other);
     let guard = scenario.lock(one, &own_session);
     let store = scenario.store(other);
     let mut acquire = store.lock("l").acquire(&other_session);
@@ -134,7 +135,8 @@ fn a_waiter_acquires_a_lock_whose_release_was_compacted() {
 fn a_failed_resignation_can_be_retried() {
     let scenario = Scenario::new();
     let [one, other] = &scenario.others;
-    let (own_session, other_session) = (scenario.session(one), scenario.session(other));
+    let own_session = scenario.session(one);
+    let other_session = scenario.session(other);
     let lead =
         scenario.wait(scenario.store(one).election("e").campaign(&own_session, "one")).unwrap();
     let elected =
@@ -157,8 +159,8 @@ fn a_thousand_waiters_acquire_in_order() {
     let session = scenario.session(&scenario.leader);
     let order: Arc<Mutex<Vec<Revision>>> = Arc::default();
     for _ in 0..1_000 {
-        let (acquire, order) =
-            (scenario.store(&scenario.leader).lock("l").acquire(&session), order.clone());
+        let acquire = scenario.store(&scenario.leader).lock("l").acquire(&session);
+        let order = order.clone();
         scenario.cluster.spawn(async move {
             let guard = acquire.await.unwrap();
             order.lock().push(guard.token());
@@ -177,7 +179,8 @@ fn a_member_renews_a_lease_that_another_just_granted() {
     let leader = cluster.wait_for_leader().unwrap();
     cluster.run_for(Duration::from_secs(1)).unwrap();
     let other = cluster.names().into_iter().find(|name| *name != leader).unwrap();
-    let (store, others) = (cluster.store(&leader).unwrap(), cluster.store(&other).unwrap());
+    let store = cluster.store(&leader).unwrap();
+    let others = cluster.store(&other).unwrap();
     let renewed = cluster.block_on(async move {
         let granted = store.grant(TTL).await.unwrap();
         let renewed = others.keep_alive(granted.id).await;

@@ -146,12 +146,15 @@ impl ClusterScript {
     }
 
     fn create_cluster(&mut self, args: &mut ScriptArgs<'_>) -> ScriptResult {
-        let (members, seed) = (args.key("n")?.unwrap_or(3), args.key("seed")?.unwrap_or(1));
+        let members = args.key("n")?.unwrap_or(3);
+        let seed = args.key("seed")?.unwrap_or(1);
         let count = args.key("snapshot_count")?.unwrap_or(1_000_000);
         let message = args.key("max_message_bytes")?.unwrap_or(1 << 20);
-        let (revisions, bytes) = (args.key("retain_revisions")?, args.key("retain_bytes")?);
+        let revisions = args.key("retain_revisions")?;
+        let bytes = args.key("retain_bytes")?;
         let time = args.key("retain_secs")?.map(Duration::from_secs);
-        let (quota, pinned) = (args.key("quota_bytes")?, args.key("max_pinned")?);
+        let quota = args.key("quota_bytes")?;
+        let pinned = args.key("max_pinned")?;
         let pinned = pinned.unwrap_or(1_000_000);
         let memory = args.key("value_memory_bytes")?;
         let scrub = args.key("scrub_ms")?.map(Duration::from_millis);
@@ -175,7 +178,8 @@ impl ClusterScript {
             })
             .build()?;
         let mut world = cluster.shared.world.lock();
-        (world.is_manual, world.holds_hellos) = (true, false);
+        world.is_manual = true;
+        world.holds_hellos = false;
         // Run each member once, so that the members admit each other before the first command.
         (0..members).for_each(|member| world.schedule_iteration(member));
         drop(world);
@@ -222,7 +226,8 @@ impl ClusterScript {
     fn time_command(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         match name {
             "tick" => {
-                let (count, names) = (args.key("n")?.unwrap_or(1_u64), args.rest());
+                let count = args.key("n")?.unwrap_or(1_u64);
+                let names = args.rest();
                 for _ in 0..count {
                     if names.is_empty() {
                         self.advance(TICK)?;
@@ -346,7 +351,8 @@ impl ClusterScript {
             let world = self.world()?.lock();
             world.nodes.iter().find_map(SimNode::core).ok_or("all members down")?.status()
         };
-        let (applied, revision) = (status.applied, status.revision);
+        let applied = status.applied;
+        let revision = status.revision;
         self.print(format!(
             "{leader} leads, all have applied {applied} entries, revision {revision}"
         ));

@@ -286,7 +286,8 @@ impl MemberNames<'_> {
     }
 
     fn envelope(&self, to: usize, envelope: &Bytes) -> String {
-        let ([from, node], cluster) = (named_ends(envelope), named_cluster(envelope));
+        let [from, node] = named_ends(envelope);
+        let cluster = named_cluster(envelope);
         let opened = self.0.get(to).and_then(|(_, address)| {
             Envelope::open(&EnvelopeAddress { cluster, node, ..*address }, from, envelope.clone())
                 .ok()?

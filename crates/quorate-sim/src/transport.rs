@@ -14,7 +14,8 @@ use quorate::internals::{Client, LinkStream, nanos};
 
 /// Runs a client until it ends.
 pub(super) fn spawn_host(shared: &Arc<Simulation>, client: Arc<Client>, position: usize) {
-    let (weak, mut alarm) = (Arc::downgrade(shared), TaskAlarm::default());
+    let weak = Arc::downgrade(shared);
+    let mut alarm = TaskAlarm::default();
     shared.background.spawn(poll_fn(move |context| {
         let Some(shared) = weak.upgrade() else { return Poll::Ready(()) };
         poll_host(&shared, &client, position, &mut alarm, context.waker())
@@ -31,7 +32,8 @@ fn poll_host(
     let mut world = shared.world.lock();
     let process = world.client(position).expect("clients are never removed");
     process.host.waker.lock().get_or_insert_with(|| waker.clone());
-    let (clock, paused_until) = (process.clock, process.paused_until);
+    let clock = process.clock;
+    let paused_until = process.paused_until;
     if !process.is_running {
         drop(world);
         client.abort();
@@ -62,7 +64,9 @@ fn open_link(shared: &Arc<Simulation>, position: usize, link: Link) {
     let mut world = shared.world.lock();
     let dialed = world.dial(position, &link);
     let process = world.client(position).expect("clients are never removed");
-    let (name, access, active_at) = (process.name.clone(), process.access.clone(), world.now);
+    let name = process.name.clone();
+    let access = process.access.clone();
+    let active_at = world.now;
     drop(world);
     let Some((connection, server)) = dialed else { return link.fail("the member is down") };
     for (end, link) in [(CLIENT_END, link), (MEMBER_END, server.accept(&name, access))] {
@@ -100,7 +104,8 @@ impl LinkCarrier {
             socket.waker.get_or_insert_with(|| context.waker().clone());
             socket.owner
         });
-        let (now, paused_until) = (world.now, owner.map(|owner| world.paused_until(owner)));
+        let now = world.now;
+        let paused_until = owner.map(|owner| world.paused_until(owner));
         drop(world);
         let wake_at = match paused_until {
             Some(until) if now < until => Some(until),

@@ -337,7 +337,8 @@ impl World {
             return;
         };
         let Some(running) = node.running() else { return };
-        let (driver, mailbox) = (&running.driver, &running.api.mailbox);
+        let driver = &running.driver;
+        let mailbox = &running.api.mailbox;
         let check_driver =
             |checker: &mut Box<dyn Checker>| checker.check_driver(node.id, driver, mailbox).err();
         let violation = self.checkers.iter_mut().find_map(check_driver);
@@ -375,7 +376,8 @@ impl World {
     /// Notifies the checkers that the disk of a member was damaged on purpose.
     pub(super) fn notify_damaged(&mut self, position: usize) {
         let Some(node) = self.nodes.get_mut(position) else { return };
-        (node.is_damaged, node.may_fail_reads) = (true, true);
+        node.is_damaged = true;
+        node.may_fail_reads = true;
         for checker in &mut self.checkers {
             checker.on_disk_damaged(node.id);
         }

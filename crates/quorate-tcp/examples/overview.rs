@@ -25,13 +25,15 @@ async fn main() -> anyhow::Result<()> {
         cluster.start(member).await?;
     }
     cluster.wait_ready(HOUR).await?;
-    let (node, client) = (cluster.node(0)?, cluster.client(&name, Access::all()).await?);
+    let node = cluster.node(0)?;
+    let client = cluster.client(&name, Access::all()).await?;
     let http = quorate_tcp::http::serve_on(&node, "127.0.0.1:0", "127.0.0.1:0")?;
     println!("http://{}/", http.page_addr());
 
     let member = node.store();
     tokio::spawn(async move { tokio::try_join!(work(member, "reports"), work(client, &name)) });
-    let (mut lines, mut running) = (BufReader::new(stdin()).lines(), 3);
+    let mut lines = BufReader::new(stdin()).lines();
+    let mut running = 3;
     while lines.next_line().await?.is_some() && running > 1 {
         running -= 1;
         cluster.stop(running).await?;
@@ -41,7 +43,8 @@ async fn main() -> anyhow::Result<()> {
 
 /// Campaigns, holds a lock, owns shards, and leaves jobs in each state.
 async fn work(store: Store, name: &str) -> quorate::Result<()> {
-    let (session, jobs) = (store.session(HOUR).await?, store.queue(name));
+    let session = store.session(HOUR).await?;
+    let jobs = store.queue(name);
     let _guard = store.lock(name).acquire(&session).await?;
     for number in 1..=7 {
         jobs.enqueue("").id(format!("order-{number}")).await?;

@@ -138,7 +138,8 @@ async fn read_commands(node: &Arc<Node>) -> Fallible<()> {
 async fn execute(node: &Node, words: &[&str]) -> Fallible<String> {
     let store = node.store();
     let show = |kv: &KeyValue| {
-        let (key, value) = (kv.key().escape_ascii(), kv.value().escape_ascii());
+        let key = kv.key().escape_ascii();
+        let value = kv.value().escape_ascii();
         format!("{key}={value} (revision {}, version {})", kv.mod_revision(), kv.version())
     };
     Ok(match *words {

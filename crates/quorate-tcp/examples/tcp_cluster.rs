@@ -90,9 +90,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 async fn execute(node: &Node, words: &[&str]) -> Result<String, Box<dyn Error + Send + Sync>> {
-    let (store, members) = (node.store(), node.members());
+    let store = node.store();
+    let members = node.members();
     let show = |kv: &KeyValue| {
-        let (key, value) = (kv.key().escape_ascii(), kv.value().escape_ascii());
+        let key = kv.key().escape_ascii();
+        let value = kv.value().escape_ascii();
         format!("{key}={value} (revision {}, version {})", kv.mod_revision(), kv.version())
     };
     Ok(match *words {

@@ -136,7 +136,9 @@ impl Hello {
     pub(crate) fn decode(payload: &[u8]) -> io::Result<Self> {
         let mut payload = strip_header(payload, MAGIC)?;
         let mut number = || payload.try_get_u64_le().map_err(|_| truncated());
-        let (cluster, from, to) = (number()?, number()?, number()?);
+        let cluster = number()?;
+        let from = number()?;
+        let to = number()?;
         let lane = match payload {
             [0] => Lane::Urgent,
             [1] => Lane::Bulk,
@@ -231,7 +233,8 @@ mod tests {
         let sent = [&b"one"[..], b"", &[7; 300]];
         let stream: Vec<u8> = sent.iter().flat_map(|payload| frame(payload)).collect();
         for piece_bytes in 1..=stream.len() {
-            let (mut buffer, mut received) = (BytesMut::new(), Vec::new());
+            let mut buffer = BytesMut::new();
+            let mut received = Vec::new();
             for piece in stream.chunks(piece_bytes) {
                 buffer.extend_from_slice(piece);
                 while let DecodedFrame::Complete(payload) = decode_frame(&mut buffer, 300).unwrap()

@@ -51,7 +51,8 @@ mod tests {
 
     #[test]
     fn a_new_connection_replaces_the_oldest_one_of_the_busiest_machine() {
-        let (limit, mut ends) = (ConnectionLimit::new(3), Vec::new());
+        let limit = ConnectionLimit::new(3);
+        let mut ends = Vec::new();
         let mut add = |machine, port| {
             let (end, ended) = oneshot::channel();
             ends.push(ended);

@@ -96,7 +96,8 @@ impl KnownPeer {
     pub(crate) fn new(peer: Peer, lookup: &NameLookup) -> Self {
         let resolver = |host| Arc::new(HostResolver::with_lookup(host, Arc::clone(lookup)));
         let hosts = parts(&peer.address).map(|part| resolver(part.location)).collect();
-        let (outage, accepted) = (Mutex::default(), Mutex::default());
+        let outage = Mutex::default();
+        let accepted = Mutex::default();
         Self { peer, hosts, outage, accepted, has_connected: watch::Sender::new(None) }
     }
 

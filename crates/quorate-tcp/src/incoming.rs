@@ -456,7 +456,8 @@ impl Incoming {
     fn reject(&self, remote: SocketAddr, reason: &str) {
         self.endpoint.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
         if self.logged_rejections.allows_event(&format!("{} {reason}", remote.ip())) {
-            let (cluster, member) = (self.endpoint.inbox.cluster(), &*self.endpoint.name);
+            let cluster = self.endpoint.inbox.cluster();
+            let member = &*self.endpoint.name;
             log_event(|| {
                 tracing::warn!(%cluster, member, %remote, %reason, "rejected a connection");
             });

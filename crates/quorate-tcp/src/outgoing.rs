@@ -72,7 +72,8 @@ impl Outgoing {
     /// Connects and sends, and reconnects after each loss, until the queue is closed.
     pub(crate) async fn run(mut self) {
         let mut backoff = Backoff::default();
-        let (mut is_lost, mut ended_at) = (false, None);
+        let mut is_lost = false;
+        let mut ended_at = None;
         let mut has_connected = self.known.has_connected.subscribe();
         let is_urgent = self.lane == Lane::Urgent;
         loop {
@@ -121,7 +122,8 @@ impl Outgoing {
 
     /// Finds the addresses of the member anew, because it may have moved, and tries all of them.
     async fn connect(&mut self, backoff: &mut Backoff) -> Option<DialedConnection> {
-        let (known, mut is_refused) = (Arc::clone(&self.known), None);
+        let known = Arc::clone(&self.known);
+        let mut is_refused = None;
         for (part, host) in known.parts() {
             for target in known.targets(part, host).await {
                 let mut other_receiver = None;
@@ -155,7 +157,8 @@ impl Outgoing {
         target: &SocketTarget,
         other_receiver: &mut Option<DialedConnection>,
     ) -> io::Result<DialedConnection> {
-        let (own, peer) = (self.own, &self.known.peer);
+        let own = self.own;
+        let peer = &self.known.peer;
         let tls = part.select_tls(self.endpoint.tls.as_ref(), self.endpoint.allows_plain)?;
         let hello = Hello { cluster: own.cluster, from: own.node, to: peer.id, lane: self.lane };
         greet(target, tls, peer, hello, other_receiver).await
@@ -188,7 +191,8 @@ impl Outgoing {
             return;
         }
         drop(outage);
-        let (cluster, member) = (self.own.cluster, &*self.endpoint.name);
+        let cluster = self.own.cluster;
+        let member = &*self.endpoint.name;
         let Peer { name: peer, address, .. } = &self.known.peer;
         log_event(|| {
             if is_rejection(error) {
@@ -214,7 +218,8 @@ impl Outgoing {
         }
         outage.logged.clear();
         drop(outage);
-        let (cluster, member) = (self.own.cluster, &*self.endpoint.name);
+        let cluster = self.own.cluster;
+        let member = &*self.endpoint.name;
         let peer = &*self.known.peer.name;
         log_event(|| tracing::info!(%cluster, member, peer, "connected to a member"));
     }
@@ -250,7 +255,8 @@ mod tests {
     fn start_lane(known: &Arc<KnownPeer>) -> QueueSender {
         let (sender, queue) = queue(1_000, &Arc::default());
         let endpoint = Arc::new(endpoint(NodeId::new(1)));
-        let (own, lane) = (endpoint.own_ids(), Lane::Urgent);
+        let own = endpoint.own_ids();
+        let lane = Lane::Urgent;
         tokio::spawn(Outgoing { endpoint, own, known: Arc::clone(known), lane, queue }.run());
         sender
     }
@@ -258,7 +264,8 @@ mod tests {
     #[tokio::test]
     async fn the_next_address_is_tried_after_five_seconds_of_silence() {
         let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (silent, next) = (listen().await, listen().await);
+        let silent = listen().await;
+        let next = listen().await;
         let [first, second] = [&silent, &next].map(|it| it.local_addr().unwrap());
         let peer = peer(2, &format!("{first},{second}"));
         let known = Arc::new(KnownPeer::new(peer, &crate::resolver::system_lookup()));
@@ -326,7 +333,8 @@ mod tests {
         let connection =
             DialedConnection { reader: FrameReader::new(input, 100), writer, certificate: None };
         let mut outgoing = Outgoing { endpoint, own, known, lane: Lane::Urgent, queue };
-        let (pings, mut pongs) = (PendingPings::default(), FrameReader::new(other_input, 100));
+        let pings = PendingPings::default();
+        let mut pongs = FrameReader::new(other_input, 100);
         let read_pongs = async {
             for _ in 0..100 {
                 assert_eq!(pongs.next().await.unwrap(), Bytes::new());

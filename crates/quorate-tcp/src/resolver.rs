@@ -141,7 +141,8 @@ impl HostResolver {
             return ResolvedHost { addresses, is_stale: false };
         };
         if self.logged.lock().insert(&reason) {
-            let (host, last_known) = (&*self.host, &addresses);
+            let host = &*self.host;
+            let last_known = &addresses;
             log_event(|| tracing::warn!(host, %reason, ?last_known, "cannot resolve a name"));
         }
         ResolvedHost { addresses, is_stale: true }
@@ -152,12 +153,14 @@ impl HostResolver {
         if !self.state.send_if_modified(|state| !std::mem::replace(&mut state.is_running, true)) {
             return;
         }
-        let (host, lookup, state) =
-            (self.host.clone(), Arc::clone(&self.lookup), self.state.clone());
+        let host = self.host.clone();
+        let lookup = Arc::clone(&self.lookup);
+        let state = self.state.clone();
         spawn_blocking(move || {
             let result = lookup(&host);
             state.send_modify(|state| {
-                (state.is_running, state.failure) = (false, None);
+                state.is_running = false;
+                state.failure = None;
                 state.was_fast = !std::mem::take(&mut state.is_slow);
                 match result {
                     Ok(found) if found.is_empty() => {

@@ -173,7 +173,8 @@ impl SearchSender {
 
     /// Logs a failure once while it lasts. Tells the node each time if a person must resolve it.
     fn report_failure(&self, address: &str, error: &io::Error) {
-        let (cluster, member) = (self.endpoint.inbox.cluster(), &*self.endpoint.name);
+        let cluster = self.endpoint.inbox.cluster();
+        let member = &*self.endpoint.name;
         let reason = error.to_string();
         if is_rejection(error) {
             if self.logged_rejections.allows_event(&reason) {

@@ -197,7 +197,8 @@ impl TcpTransport {
         let (bulk, bulk_receiver) = queue(bulk_bytes, &counters(Lane::Bulk));
         let lanes = [(Lane::Urgent, urgent_receiver), (Lane::Bulk, bulk_receiver)];
         let tasks = lanes.map(|(lane, queue)| {
-            let (endpoint, known) = (Arc::clone(endpoint), Arc::clone(&known));
+            let endpoint = Arc::clone(endpoint);
+            let known = Arc::clone(&known);
             let outgoing = Outgoing { endpoint, own, known, lane, queue };
             ScopedTask::spawn(&self.runtime.handle, outgoing.run())
         });

@@ -33,7 +33,9 @@ fn manage(leases: &mut LeaseAgent, now: Instant) -> Arc<ManagedLease> {
 /// LSE-26
 #[test]
 fn managed_leases_are_limited_and_a_release_frees_a_slot() {
-    let (mut leases, mut cx, mut writes) = (new_leases(), context(), PendingWrites::new());
+    let mut leases = new_leases();
+    let mut cx = context();
+    let mut writes = PendingWrites::new();
     while leases.managed.reserve_slot() {}
     assert_eq!(leases.managed.len(), MAX_MANAGED_LEASES);
     leases.managed.free_slot();
@@ -60,7 +62,9 @@ fn keep_alive(leases: &mut LeaseAgent, cx: &mut AgentTestContext, ids: &[u64]) {
 /// LSE-12
 #[test]
 fn waiting_renewals_form_one_write() {
-    let (mut leases, mut cx, mut writes) = (new_leases(), context(), PendingWrites::new());
+    let mut leases = new_leases();
+    let mut cx = context();
+    let mut writes = PendingWrites::new();
     keep_alive(&mut leases, &mut cx, &[7, 9, 7]);
     leases.maintain(&mut cx, &mut writes);
     assert_eq!(writes.len(), 1);
@@ -77,7 +81,9 @@ fn waiting_renewals_form_one_write() {
 
 #[test]
 fn a_renewal_expires_in_every_state_and_the_others_keep_their_positions() {
-    let (mut leases, mut cx, mut writes) = (new_leases(), context(), PendingWrites::new());
+    let mut leases = new_leases();
+    let mut cx = context();
+    let mut writes = PendingWrites::new();
     keep_alive(&mut leases, &mut cx, &[1, 2]);
     leases.maintain(&mut cx, &mut writes);
     keep_alive(&mut leases, &mut cx, &[1]);
@@ -106,7 +112,8 @@ fn a_renewal_expires_in_every_state_and_the_others_keep_their_positions() {
 
 /// Returns the deletion of the generation of `key` that was created at revision `since`.
 fn deletion(key: &str, since: u64) -> Command {
-    let (range, operator) = (KeyRange::key(key.to_owned()), CompareOperator::Equal);
+    let range = KeyRange::key(key.to_owned());
+    let operator = CompareOperator::Equal;
     let target = CompareTarget::CreateRevision(Revision::new(since));
     let compares = vec![CompareCondition { range: range.clone(), operator, target }];
     let success = vec![OpCommand::Delete(DeleteCommand { range, prev: false })];
@@ -198,7 +205,9 @@ fn the_size_of_proposed_deletions_is_limited() {
 /// REC-10: Write 2 creates the key and times out. The deletion waits for writes 1 and 3.
 #[test]
 fn a_deletion_waits_for_the_write_that_may_create_its_key() {
-    let (mut deletions, mut cx, mut writes) = (Deletions::new(), context(), PendingWrites::new());
+    let mut deletions = Deletions::new();
+    let mut cx = context();
+    let mut writes = PendingWrites::new();
     let any_write = || Command::Compact { revision: Revision::new(1) }.encode();
     for deadline in [500, 100, 900] {
         writes.push(&mut cx, WriteOwner::Internal, any_write(), at(deadline)).unwrap();

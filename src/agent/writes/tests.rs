@@ -12,7 +12,8 @@ fn payload() -> BytesMut {
 
 /// Returns pending writes of callers. The first expires after 100 ms, and each other 1 ms later.
 fn pending_writes(count: u64) -> (PendingWrites, AgentTestContext) {
-    let (mut writes, mut cx) = (PendingWrites::new(), context());
+    let mut writes = PendingWrites::new();
+    let mut cx = context();
     for id in 0..count {
         let owner = WriteOwner::Caller(RequestId(id));
         writes.push(&mut cx, owner, payload(), at(100 + id)).unwrap();

@@ -78,7 +78,8 @@ impl CacheQuery {
     }
 
     fn fill(&self, store: &Store, listing: Steps<Listing>) -> Steps<Cache> {
-        let (store, range) = (store.clone(), self.range.clone());
+        let store = store.clone();
+        let range = self.range.clone();
         Steps::of(async move {
             let state = Mutex::new(CacheState::new(listing.complete().await?, store.now()).await);
             let shared = CacheShared { store, range, state, wakers: Arc::default() };
@@ -189,7 +190,8 @@ impl Cache {
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
         let key = key.as_ref();
         if !self.shared.range.contains(key) {
-            let (key, range) = (key.escape_ascii(), &self.shared.range);
+            let key = key.escape_ascii();
+            let range = &self.shared.range;
             return Err(Error::invalid(format!(
                 "the key \"{key}\" is outside the cached range {range:?}"
             )));

@@ -160,8 +160,11 @@ fn callbacks_receive_existing_keys_and_then_each_change_once() {
 fn a_callback_may_read_the_cache_and_write_to_the_store() {
     let (_, store) = filled_node();
     let cache = store.cache(..).wait().unwrap();
-    let (recorded, seen) = (RecordedChanges::default(), RecordedChanges::default());
-    let (recorder, see, writer) = (recorded.clone(), seen.clone(), store.clone());
+    let recorded = RecordedChanges::default();
+    let seen = RecordedChanges::default();
+    let recorder = recorded.clone();
+    let see = seen.clone();
+    let writer = store.clone();
     cache
         .on_change(move |cache, change| {
             recorder.add(change);
@@ -231,9 +234,11 @@ fn after_a_compaction_callbacks_receive_the_differences() {
 fn a_change_wakes_all_waiting_tasks() {
     let (_, store) = filled_node();
     let cache = store.cache("a").wait().unwrap();
-    let (first_signal, second_signal) = (WakeSignal::new(), WakeSignal::new());
+    let first_signal = WakeSignal::new();
+    let second_signal = WakeSignal::new();
     let seen = cache.revision().unwrap();
-    let (mut first, mut second) = (cache.changed(seen), cache.changed(seen));
+    let mut first = cache.changed(seen);
+    let mut second = cache.changed(seen);
     assert!(first_signal.poll(&mut first).is_none() && second_signal.poll(&mut second).is_none());
     put(&store, "b", "x");
     assert!(first_signal.take_count() == 0 && second_signal.take_count() == 0);
@@ -296,8 +301,10 @@ fn a_cache_and_its_futures_end_with_the_node() {
     let (node, store) = filled_node();
     let cache = store.cache("a").wait().unwrap();
     let recorded = RecordedChanges::record(&cache);
-    let (runner, waiter) = (WakeSignal::new(), WakeSignal::new());
-    let (mut run, mut wait) = (cache.run(), cache.wait_for(rev(9)));
+    let runner = WakeSignal::new();
+    let waiter = WakeSignal::new();
+    let mut run = cache.run();
+    let mut wait = cache.wait_for(rev(9));
     assert!(runner.poll(&mut run).is_none() && waiter.poll(&mut wait).is_none());
     recorded.take();
     put(&store, "a", "x");

@@ -14,7 +14,8 @@ use crate::waker_set::WakerSlot;
 ///
 /// It returns the revision of the last change.
 pub(super) fn changed(cache: &Cache, since: Revision) -> Call<Revision> {
-    let (store, cache) = (cache.shared.store.clone(), cache.clone());
+    let store = cache.shared.store.clone();
+    let cache = cache.clone();
     let changed = async move |_| {
         let mut waker = WakerSlot::new(&cache.shared.wakers);
         poll_fn(|context| {
@@ -32,7 +33,8 @@ pub(super) fn changed(cache: &Cache, since: Revision) -> Call<Revision> {
 
 /// Creates a call that waits until the cache has reached `revision`. Returns its revision.
 pub(super) fn reached(cache: &Cache, revision: Revision) -> Call<Revision> {
-    let (store, cache) = (cache.shared.store.clone(), cache.clone());
+    let store = cache.shared.store.clone();
+    let cache = cache.clone();
     let reached = async move |_| {
         if cache.revision()? < revision {
             let lookup = Lookup::AwaitRevision(revision);

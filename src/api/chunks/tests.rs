@@ -118,9 +118,11 @@ proptest! {
             store.put(format!("{key:03}"), value).wait().unwrap();
         }
         let range = KeyRange::from(format!("{from:03}")..format!("{to:03}"));
-        let (mut whole, mut read) = (store.range(range.clone()), store.chunks(range));
+        let mut whole = store.range(range.clone());
+        let mut read = store.chunks(range);
         if keys_only {
-            (whole, read) = (whole.keys_only(), read.keys_only());
+            whole = whole.keys_only();
+            read = read.keys_only();
         }
         let chunks = read.chunk_keys(chunk_keys).chunk_bytes(chunk_bytes).wait().unwrap();
         let chunks: Vec<_> = chunks.into_iter().map(Result::unwrap).collect();

@@ -460,7 +460,8 @@ fn a_future_batches_its_request_if_the_node_is_busy() {
     let (node, store) = fake_node(FakeMode::Hold);
     let mut first = store.put("a", "1");
     assert!(poll(&mut first).is_pending());
-    let (mut second, mut third) = (store.put("a", "2"), store.put("a", "3"));
+    let mut second = store.put("a", "2");
+    let mut third = store.put("a", "3");
     assert!(poll(&mut second).is_pending());
     assert!(poll(&mut third).is_pending());
     assert_eq!(node.take_log(), ["write, 5s, Async", "write, 5s, Batched", "write, 5s, Batched"]);

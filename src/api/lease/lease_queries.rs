@@ -80,14 +80,17 @@ impl Method for TimeToLiveMethod {
     const IS_WRITE: bool = false;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        let (lease, with_keys) = (self.lease, self.keys);
+        let lease = self.lease;
+        let with_keys = self.keys;
         let filter = LeaseFilter { keys: None, ..context.store.scope().lease_filter() };
         context.submit(Request::lookup(Lookup::Lease { lease, filter, with_keys }))
     }
 
     fn finish(&mut self, store: &Store, state: LeaseState) -> Result<Steps<TimeToLiveResponse>> {
         let LeaseState { revision, info, keys } = state;
-        let (header, id, scope) = (Header::new(store, revision), self.lease, store.scope().clone());
+        let header = Header::new(store, revision);
+        let id = self.lease;
+        let scope = store.scope().clone();
         let (granted, remaining) = info.map(|info| (info.granted_ttl, info.remaining_ttl)).unzip();
         let respond = move |keys| TimeToLiveResponse { header, id, granted, remaining, keys };
         Ok(match keys {
@@ -114,7 +117,8 @@ fn visible_key(scope: &Scope, key: &Bytes) -> Result<Bytes> {
 /// Searches the whole scope for the keys of a lease.
 async fn search_keys(pin: &RevisionPin, scope: &Scope, lease: LeaseId) -> Result<Vec<Bytes>> {
     let range = scope.full_range(KeyRange::all())?;
-    let (mut keys, mut last) = (Vec::new(), None::<KeyValue>);
+    let mut keys = Vec::new();
+    let mut last = None::<KeyValue>;
     loop {
         let mut chunk = pin.chunk(&range, last.as_ref().map(KeyValue::key), STEP_KEYS)?;
         let attached = chunk.iter().filter(|kv| kv.lease() == lease);
@@ -132,7 +136,8 @@ async fn search_keys(pin: &RevisionPin, scope: &Scope, lease: LeaseId) -> Result
 /// Creates a call that returns the leases that this member knows.
 pub(crate) fn leases(store: &Store) -> Call<LeasesResponse> {
     Call::new(store, async move |context| {
-        let (mut by_expiry, mut after) = (BTreeSet::new(), LeaseId::new(0));
+        let mut by_expiry = BTreeSet::new();
+        let mut after = LeaseId::new(0);
         loop {
             let lookup = Lookup::Leases { filter: context.store.scope().lease_filter(), after };
             let (revision, page): (Revision, LeasePage) =

@@ -102,7 +102,8 @@ impl Method for GrantMethod {
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let ttl = effective_ttl(self.ttl, context.store.limits().min_ttl)?;
-        let (lease, scope) = (self.lease, context.store.scope().lease_scope());
+        let lease = self.lease;
+        let scope = context.store.scope().lease_scope();
         context.write(&Command::Grant { lease, ttl, scope, process: None })
     }
 

@@ -126,8 +126,8 @@ fn time_to_live_is_empty_for_an_unknown_lease() {
     assert_eq!((plain.id, plain.header.revision), (lease, Revision::new(3)));
     assert_eq!(store.time_to_live(lease).keys().wait().unwrap().keys, ["a/1", "b"]);
     let log = node.take_log().join("\n");
-    let (look, keys) =
-        (format!("lease info of {lease},"), format!("lease info of {lease} and its keys"));
+    let look = format!("lease info of {lease},");
+    let keys = format!("lease info of {lease} and its keys");
     assert!(log.contains(&look) && log.contains(&keys), "{log}");
 
     let nothing = store.time_to_live(id(99)).keys().wait().unwrap();

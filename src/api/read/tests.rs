@@ -99,7 +99,8 @@ fn a_max_staleness_read_is_local_if_the_state_is_recent_enough() {
     let (node, store) = fake_node(FakeMode::RespondOnLogIo);
     store.put("a", "1").wait().unwrap();
     node.set_mode(FakeMode::Reject(ErrorKind::Unavailable));
-    let (old, recent) = (Duration::from_secs(3), Duration::from_secs(2));
+    let old = Duration::from_secs(3);
+    let recent = Duration::from_secs(2);
     let read = |age| store.get("a").max_staleness(age).wait();
     assert!(read(Duration::MAX).unwrap_err().is_unavailable(), "the age is unknown");
     node.set_staleness(old);

@@ -237,7 +237,8 @@ impl HandleTester {
         let base = whole.range(..).wait().unwrap().header.revision.get();
         let watcher = RefCell::new(store.watch(..).prev_values().start().unwrap());
         let cache = store.cache(..).wait().unwrap();
-        let (ttl, lease) = (Duration::from_secs(10), LeaseId::new(SESSION_LEASE));
+        let ttl = Duration::from_secs(10);
+        let lease = LeaseId::new(SESSION_LEASE);
         store.grant(ttl).id(lease).wait().unwrap();
         let session = store.session(ttl).lease(lease).wait().unwrap();
         let (guards, leaderships) = Default::default();
@@ -250,11 +251,11 @@ impl HandleTester {
     }
 
     fn format_kv(&self, kv: &KeyValue) -> String {
-        let (create, last) = (
-            self.relative_revision(kv.create_revision()),
-            self.relative_revision(kv.mod_revision()),
-        );
-        let (key, value, lease) = (without_entry_number(kv.key()), kv.value(), kv.lease());
+        let create = self.relative_revision(kv.create_revision());
+        let last = self.relative_revision(kv.mod_revision());
+        let key = without_entry_number(kv.key());
+        let value = kv.value();
+        let lease = kv.lease();
         format!("{key:?}={value:?}@{create}/{last}/{} of {lease}", kv.version())
     }
 
@@ -323,7 +324,8 @@ impl HandleTester {
                     .wait()?;
                 let at = done.header.revision.get() - self.base;
                 if done.succeeded() {
-                    let (put, range) = (done.put(0)?, done.range(1)?);
+                    let put = done.put(0)?;
+                    let range = done.range(1)?;
                     format!("{at} {:?} {:?}", put.prev_kv.as_ref().map(show), all(&range.kvs))
                 } else {
                     format!("{at} {:?}", all(&done.delete(0)?.prev_kvs))
@@ -360,7 +362,8 @@ impl HandleTester {
     }
 
     fn apply_lease_op(&self, op: &LeaseTestOp) -> crate::Result<String> {
-        let (store, id) = (&self.store, |lease: &u64| LeaseId::new(*lease));
+        let store = &self.store;
+        let id = |lease: &u64| LeaseId::new(*lease);
         Ok(match op {
             LeaseTestOp::Grant(lease) => {
                 let granted = store.grant(Duration::from_secs(20)).id(id(lease)).wait()?;
@@ -430,7 +433,8 @@ proptest! {
             }
         }
         if !prefix.is_empty() {
-            let (ttl, beside) = (Duration::from_secs(30), whole.scoped("z"));
+            let ttl = Duration::from_secs(30);
+            let beside = whole.scoped("z");
             whole.grant(ttl).id(LeaseId::new(WHOLE_STORE_LEASE)).wait().unwrap();
             whole.put("y", "outside").lease(LeaseId::new(WHOLE_STORE_LEASE)).wait().unwrap();
             beside.grant(ttl).id(LeaseId::new(OTHER_SCOPE_LEASE)).wait().unwrap();

@@ -91,7 +91,8 @@ fn the_end_of_a_session_wakes_waiting_tasks() {
     let (node, store) = node();
     let session = open(&store);
     let signals = [(); 2].map(|()| WakeSignal::new());
-    let (mut waiting, mut dropped) = (session.lost(), session.lost());
+    let mut waiting = session.lost();
+    let mut dropped = session.lost();
     assert!(signals[0].poll(&mut waiting).is_none() && signals[1].poll(&mut dropped).is_none());
     assert!(signals[0].poll(&mut waiting).is_none(), "polled again");
     drop(dropped);

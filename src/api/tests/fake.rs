@@ -112,7 +112,8 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         incarnation: Some(Incarnation::new(1)),
         ..Member::default()
     };
-    let (cluster, members) = (ClusterId::new(9), vec![member]);
+    let cluster = ClusterId::new(9);
+    let members = vec![member];
     let machine = StateMachine::new(Genesis { cluster, members, metadata, ..Genesis::default() });
     let reader = machine.reader();
     let state = FakeNodeState {
@@ -356,7 +357,8 @@ impl FakeNodeState {
     }
 
     fn look_up(&self, lookup: Lookup) -> Response {
-        let (machine, revision) = (&self.machine, self.machine.mvcc().revision());
+        let machine = &self.machine;
+        let revision = self.machine.mvcc().revision();
         match lookup {
             Lookup::Lease { lease, filter, with_keys } => {
                 let info = self.lease_info(lease, &filter);
@@ -514,7 +516,9 @@ impl Backend for FakeNode {
     }
 
     fn info(&self) -> BackendInfo {
-        let (cluster, term, revision) = (ClusterId::new(9), Term::new(3), self.revision());
+        let cluster = ClusterId::new(9);
+        let term = Term::new(3);
+        let revision = self.revision();
         BackendInfo { format: Format::FIRST, cluster, member: MEMBER, term, revision, client: None }
     }
 

@@ -126,7 +126,8 @@ fn an_attempt_reads_one_state_at_every_level() {
                     store.txn().then((crate::Op::put("a", "new"), crate::Op::put("b", "new")));
                 change.wait()?;
             }
-            let (b, all) = (tx.get("b").await?, tx.range(..).await?);
+            let b = tx.get("b").await?;
+            let all = tx.range(..).await?;
             assert_eq!(a.as_deref(), Some(before.value()), "REC-35: a retry sees the new state");
             assert_eq!(all, [("a".into(), a.unwrap()), ("b".into(), b.clone().unwrap())]);
             Ok(b.as_deref() == Some(b"new"))
@@ -159,7 +160,8 @@ fn reads_are_checked_without_writes_and_after_an_error() {
     let (node, store) = filled_node();
     let first = Cell::new(true);
     let read = store.transact(async |tx| -> Result<_> {
-        let (a, b) = (tx.get("a").await?, tx.get("b").await?);
+        let a = tx.get("a").await?;
+        let b = tx.get("b").await?;
         if first.replace(false) {
             store.put("a", "9").wait()?;
         }
@@ -280,7 +282,8 @@ fn a_function_that_borrows_or_consumes_variables_can_be_spawned() {
         call.await
     }
     let (_, store) = fake_node(FakeMode::RespondAtOnce);
-    let (key, handle) = ("a".to_owned(), store.clone());
+    let key = "a".to_owned();
+    let handle = store.clone();
     spawn(store.transact(async move |tx| tx.put(key, "1")));
     spawn(async move { copy(&handle, "a", "b").await });
     assert_eq!(value(&store, "b").as_deref(), Some(&b"1"[..]));

@@ -149,7 +149,8 @@ impl Transaction {
         let scope = self.store.scope();
         let reserved = scope.full_range(KeyRange::prefix(RESERVED_MARKER))?;
         if skips_reserved && range.single().is_none() && range.contains(reserved.start()) {
-            let ((start, end), (gap_start, gap_end)) = (range.to_wire(), reserved.to_wire());
+            let (start, end) = range.to_wire();
+            let (gap_start, gap_end) = reserved.to_wire();
             self.ranges.push(KeyRange::from_wire(start, gap_start));
             self.ranges.extend(range.contains(&gap_end).then(|| KeyRange::from_wire(gap_end, end)));
         } else {

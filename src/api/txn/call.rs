@@ -119,7 +119,8 @@ impl TxnCall {
     ///
     /// The keys in the result have no values, so that this never waits for the disk.
     pub(in crate::api) fn convert_applied(&self, response: CommandResponse) -> Result<TxnResponse> {
-        let (mut response, mut reads) = (txn_response(response)?, RangeReads::default());
+        let mut response = txn_response(response)?;
+        let mut reads = RangeReads::default();
         let revision = response.revision;
         let failed = |cause| read_failed(revision, cause);
         while !reads.complete(&mut response, &mut { STEP_KEYS }).map_err(failed)? {}
@@ -174,7 +175,8 @@ pub(crate) fn complete_reads(
     mut response: TxnCommandResponse,
     deadline: Option<Instant>,
 ) -> Result<Steps<TxnCommandResponse>> {
-    let (mut reads, revision) = (RangeReads::default(), response.revision);
+    let mut reads = RangeReads::default();
+    let revision = response.revision;
     let failed = move |cause| read_failed(revision, cause);
     let mut is_complete = reads.complete(&mut response, &mut { STEP_KEYS }).map_err(failed)?;
     let Some(mut oldest) = reads.oldest_revision() else { return Ok(Steps::Done(response)) };

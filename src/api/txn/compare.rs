@@ -102,7 +102,8 @@ impl Compare {
     }
 
     fn first_attribute(range: KeyRange, value: Option<Bytes>) -> Self {
-        let (operator, target) = (CompareOperator::Equal, CompareTarget::Attribute(value));
+        let operator = CompareOperator::Equal;
+        let target = CompareTarget::Attribute(value);
         Self { inner: txn::CompareCondition { range, operator, target } }
     }
 

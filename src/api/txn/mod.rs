@@ -124,7 +124,8 @@ impl TxnOp {
     fn to_command(&self, store: &Store) -> Result<TxnCommand> {
         let commands =
             |ops: &[Op]| ops.iter().map(|op| op.to_command(store)).collect::<Result<_>>();
-        let (success, failure) = (commands(&self.then)?, commands(&self.or_else)?);
+        let success = commands(&self.then)?;
+        let failure = commands(&self.or_else)?;
         let compares = self.compares.iter().map(|compare| compare.to_command(store.scope()));
         Ok(TxnCommand { compares: compares.collect::<Result<_>>()?, success, failure })
     }
@@ -132,8 +133,10 @@ impl TxnOp {
 
 impl Txn {
     pub(crate) fn new(store: &Store) -> Self {
-        let (op, freshness) = (TxnOp::default(), Freshness::default());
-        let (timeout, request) = (None, None);
+        let op = TxnOp::default();
+        let freshness = Freshness::default();
+        let timeout = None;
+        let request = None;
         Self { call: TxnCall { store: store.clone(), op, freshness, timeout, request } }
     }
 

@@ -71,7 +71,8 @@ impl PutOp {
         put.check_keeps_nothing()?;
         let compares = vec![Compare::absent(&self.put.key).to_command(scope)?];
         let read = put.prev.then(|| OpCommand::Range(Query::new(KeyRange::key(&put.key))));
-        let (success, failure) = (vec![OpCommand::Put(put)], Vec::from_iter(read));
+        let success = vec![OpCommand::Put(put)];
+        let failure = Vec::from_iter(read);
         Ok(OpCommand::Txn(TxnCommand { compares, success, failure }))
     }
 }

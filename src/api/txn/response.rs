@@ -99,7 +99,8 @@ impl TxnResponse {
     }
 
     fn missing_response_error(&self, kind: &str, index: usize) -> Error {
-        let (branch, len) = (if self.succeeded { "then" } else { "or_else" }, self.responses.len());
+        let branch = if self.succeeded { "then" } else { "or_else" };
+        let len = self.responses.len();
         Error::invalid(format!(
             "no {kind} at index {index}: the transaction has executed the {len} operations of \
              {branch}"

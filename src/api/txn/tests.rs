@@ -35,7 +35,8 @@ fn each_operation_has_a_response() {
     let put = done.put(0).unwrap();
     assert_eq!((put.header.revision, &put.prev_kv), (rev(4), &None), "SEL-8");
     assert_eq!([1, 2, 3].map(|index| value(&done, index)), [b"1", b"2", b"3"], "TXN-11");
-    let (range, deleted) = (done.range(4).unwrap(), done.delete(5).unwrap());
+    let range = done.range(4).unwrap();
+    let deleted = done.delete(5).unwrap();
     assert_eq!((range.count, range.kvs.len()), (3, 3));
     assert_eq!((deleted.deleted, deleted.prev_kvs[0].value()), (1, &b"1"[..]));
     assert!(done.get(6).unwrap_err().is_invalid());
@@ -266,7 +267,8 @@ fn a_scoped_transaction_reaches_only_its_own_keys() {
         .unwrap();
     let twice = scoped.txn().then((Op::put("k", "1"), Op::delete("k"))).wait().unwrap_err();
     assert_eq!(twice.to_string(), "the key \"k\" is written twice in one transaction");
-    let (range, inner) = (done.range(1).unwrap(), done.txn(2).unwrap());
+    let range = done.range(1).unwrap();
+    let inner = done.txn(2).unwrap();
     let keys: Vec<&[u8]> = range.kvs.iter().map(crate::KeyValue::key).collect();
     assert_eq!(keys, [b"a", b"c"]);
     assert_eq!(inner.delete(0).unwrap().prev_kvs[0].key(), b"a");

@@ -113,7 +113,9 @@ impl ReadQuery for ListQuery {
         let ChunkPage { revision, mut kvs, mut more } = ChunkPage::from_response(response)?;
         // The member keeps the later changes for the watcher while the other chunks are read.
         watcher.continue_after(RangePage { revision, kvs: Vec::new(), more, count: 0 });
-        let (store, first, filter) = (store.clone(), self.first_chunk(), self.watch.spec.filter);
+        let store = store.clone();
+        let first = self.first_chunk();
+        let filter = self.watch.spec.filter;
         Ok(Steps::of(async move {
             while more {
                 let after = kvs.last().map(|kv| Bytes::copy_from_slice(kv.key()));
@@ -126,7 +128,8 @@ impl ReadQuery for ListQuery {
                 kvs.extend(page.kvs);
             }
             kvs.retain(|kv| !filter.skips_key(&first.range, kv.key()));
-            let (header, kvs) = (Header::new(&store, revision), store.scope().strip_kvs(kvs));
+            let header = Header::new(&store, revision);
+            let kvs = store.scope().strip_kvs(kvs);
             Ok(Listing { header, kvs, watcher })
         }))
     }
@@ -135,7 +138,9 @@ impl ReadQuery for ListQuery {
 impl ListQuery {
     /// Returns the query for as many keys as the member sends at once.
     fn first_chunk(&self) -> ChunkQuery {
-        let (range, max_keys, max_bytes) = (self.watch.spec.range.clone(), usize::MAX, usize::MAX);
+        let range = self.watch.spec.range.clone();
+        let max_keys = usize::MAX;
+        let max_bytes = usize::MAX;
         ChunkQuery { range, at: None, after: None, max_keys, max_bytes, keys_only: false }
     }
 }

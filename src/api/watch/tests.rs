@@ -170,8 +170,10 @@ fn events_describe_the_change() {
 fn filters_leave_out_puts_or_deletions() {
     let (_, store) = filled_node();
     let watch = || store.watch("a").from_revision(rev(2));
-    let (mut deletes, mut puts) = (watch().no_puts().start(), watch().no_deletes().start());
-    let (deletes, puts) = (deletes.as_mut().unwrap(), puts.as_mut().unwrap());
+    let mut deletes = watch().no_puts().start();
+    let mut puts = watch().no_deletes().start();
+    let deletes = deletes.as_mut().unwrap();
+    let puts = puts.as_mut().unwrap();
     let mut neither = watch().no_puts().no_deletes().start().unwrap();
     store.delete("a").wait().unwrap();
     assert_eq!(drain(deletes), ["4: (4,0) a deleted"]);

@@ -65,7 +65,8 @@ pub struct Watcher {
 
 impl Watcher {
     pub(super) fn new(watch: &Watch, cursor: Box<dyn EventCursor>) -> Self {
-        let (store, id) = (watch.store.clone(), watch.id.unwrap_or_default());
+        let store = watch.store.clone();
+        let id = watch.id.unwrap_or_default();
         Self { store, id, cursor, end_state: WatchEndState::default(), relisting: None }
     }
 

@@ -89,7 +89,8 @@ impl DoubleBarrier {
         if self.count == 0 {
             return Err(Error::invalid("the count of the barrier is 0: it must be at least 1"));
         }
-        let (count, limit) = (self.count, self.store.limits().max_txn_ops);
+        let count = self.count;
+        let limit = self.store.limits().max_txn_ops;
         if count > limit {
             let text = format!("the barrier count is too large: {count} (max_txn_ops is {limit})");
             return Err(Error::new(ErrorKind::TooLarge, text));
@@ -113,7 +114,8 @@ struct DoubleBarrierKeys {
 impl DoubleBarrierKeys {
     async fn enter(self, session_ref: &SessionRef, context: &CallContext) -> Result<BarrierGuard> {
         // The name of the entry contains the count, which later participants compare with theirs.
-        let (suffix, require_absent) = (self.suffix(), Some(self.ready_key.clone()));
+        let suffix = self.suffix();
+        let require_absent = Some(self.ready_key.clone());
         let options = EnterOptions { suffix, require_absent, ..EnterOptions::default() };
         let guard = loop {
             match self.queue.enter(session_ref, &options, context).await {
@@ -184,7 +186,9 @@ impl DoubleBarrierKeys {
     async fn all_others(&self, own: &WaitQueueEntry) -> Result<(Revision, Option<Vec<KeyValue>>)> {
         let older = [(&self.queue.directory, Selection::Older(own.token()))];
         let view = own.inspect(&older, ReadMode::Waiting).await?;
-        let (needed, revision, older) = (self.count - 1, view.revision, view.into_entries());
+        let needed = self.count - 1;
+        let revision = view.revision;
+        let older = view.into_entries();
         if older.len() < needed {
             return Ok((revision, None));
         }

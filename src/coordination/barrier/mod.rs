@@ -136,7 +136,8 @@ impl Barrier {
     /// [`is_timeout`](crate::Error::is_timeout) after a [`timeout`](Call::timeout). Otherwise the
     /// errors of [`Get`](crate::kv::Get).
     pub fn pass(&self) -> Call<()> {
-        let (store, key) = (self.store.clone(), self.key());
+        let store = self.store.clone();
+        let key = self.key();
         Call::new(&self.store, async move |_| pass(store, key?).await)
             .waits_until("the barrier was released")
     }

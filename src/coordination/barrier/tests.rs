@@ -71,7 +71,8 @@ fn a_barrier_is_released_with_its_session() {
 #[test]
 fn a_hold_checks_its_session() {
     let (node, store) = responding_node();
-    let (session, barrier) = (open_session(&store), store.barrier("b"));
+    let session = open_session(&store);
+    let barrier = store.barrier("b");
     node.take_log();
     let held = barrier.hold_with(&session).timeout(Duration::from_secs(1));
     assert!(block_on(held).unwrap());
@@ -104,7 +105,8 @@ fn a_hold_checks_its_session() {
 #[test]
 fn all_enter_together_and_leave_together() {
     let (node, store) = responding_node();
-    let (barrier, session) = (store.scoped("s/").double_barrier("d", 3), open_session(&store));
+    let barrier = store.scoped("s/").double_barrier("d", 3);
+    let session = open_session(&store);
     for _ in 0..2 {
         let mut entering = [(); 3].map(|()| barrier.enter(&session));
         assert!(notify_and_poll(&node, &mut entering[0]).is_none());
@@ -131,7 +133,8 @@ fn all_enter_together_and_leave_together() {
 #[test]
 fn a_surplus_participant_is_rejected_before_the_barrier_opens() {
     let (node, store) = responding_node();
-    let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
+    let barrier = store.double_barrier("d", 2);
+    let session = open_session(&store);
     let mut first = barrier.enter(&session);
     assert!(notify_and_poll(&node, &mut first).is_none());
     // The second participant has entered, but has not opened the barrier yet.
@@ -162,7 +165,8 @@ fn enter_three(
     let mut first = barrier.enter(session);
     assert!(notify_and_poll(node, &mut first).is_none());
     node.set_mode(FakeMode::Hold);
-    let (mut second, mut third) = (barrier.enter(session), barrier.enter(session));
+    let mut second = barrier.enter(session);
+    let mut third = barrier.enter(session);
     assert!(
         notify_and_poll(node, &mut second).is_none() && notify_and_poll(node, &mut third).is_none()
     );
@@ -176,7 +180,8 @@ fn enter_three(
 #[test]
 fn a_surplus_participant_stays_rejected() {
     let (node, store) = responding_node();
-    let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
+    let barrier = store.double_barrier("d", 2);
+    let session = open_session(&store);
     let [mut first, mut second, mut third] = enter_three(&node, &barrier, &session);
     let second = notify_and_poll(&node, &mut second).unwrap().unwrap();
     drop(notify_and_poll(&node, &mut first).unwrap().unwrap());
@@ -189,7 +194,8 @@ fn a_surplus_participant_stays_rejected() {
 #[test]
 fn no_participant_continues_alone() {
     let (node, store) = responding_node();
-    let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
+    let barrier = store.double_barrier("d", 2);
+    let session = open_session(&store);
     let mut first = barrier.enter(&session);
     assert!(notify_and_poll(&node, &mut first).is_none());
     node.set_mode(FakeMode::Hold);
@@ -214,7 +220,8 @@ fn no_participant_continues_alone() {
 #[test]
 fn waiting_participants_detect_changes_despite_compactions() {
     let (node, store) = responding_node();
-    let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
+    let barrier = store.double_barrier("d", 2);
+    let session = open_session(&store);
     let compact = || {
         block_on(store.put("k", "v")).unwrap();
         block_on(store.compact(node.revision())).unwrap();
@@ -243,7 +250,8 @@ fn waiting_participants_detect_changes_despite_compactions() {
 #[test]
 fn after_a_compaction_the_current_entries_decide() {
     let (node, store) = responding_node();
-    let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
+    let barrier = store.double_barrier("d", 2);
+    let session = open_session(&store);
     let [mut first, mut second, mut third] = enter_three(&node, &barrier, &session);
     block_on(store.compact(node.revision())).unwrap();
     node.collect_garbage(0);
@@ -258,7 +266,8 @@ fn after_a_compaction_the_current_entries_decide() {
 #[test]
 fn a_rejected_participant_does_not_count() {
     let (node, store) = responding_node();
-    let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
+    let barrier = store.double_barrier("d", 2);
+    let session = open_session(&store);
     let [first, second, mut third] = enter_three(&node, &barrier, &session);
     drop((first, second));
     let mut fourth = barrier.enter(&session);
@@ -292,7 +301,8 @@ fn a_different_count_is_rejected() {
 fn participants_do_not_wait_for_a_dead_one() {
     let (node, store) = responding_node();
     let barrier = store.double_barrier("d", 2);
-    let (mine, other) = (open_session(&store), open_session(&store));
+    let mine = open_session(&store);
+    let other = open_session(&store);
     // A participant that dies before the barrier opens does not count.
     let mut dead = barrier.enter(&other);
     assert!(notify_and_poll(&node, &mut dead).is_none());
@@ -309,7 +319,8 @@ fn participants_do_not_wait_for_a_dead_one() {
     assert!(second.is_lost() && notify_and_poll(&node, &mut leaving).unwrap().unwrap());
     assert!(!block_on(second.leave()).unwrap());
     // If all participants die, the remaining ready key does not prevent others from entering.
-    let (one, two) = (open_session(&store), open_session(&store));
+    let one = open_session(&store);
+    let two = open_session(&store);
     let mut first = barrier.enter(&one);
     assert!(notify_and_poll(&node, &mut first).is_none());
     let second = block_on(barrier.enter(&two)).unwrap();

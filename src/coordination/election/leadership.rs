@@ -99,7 +99,8 @@ impl Leadership {
     /// The errors of [`Put`](crate::kv::Put) that do not concern keys. After an error, or if a
     /// pending call is dropped, the candidate resigns in the background.
     pub fn resign(&self) -> Call<bool> {
-        let (entry, is_of_work) = (Arc::clone(self.guard.entry()), self.guard.is_of_work());
+        let entry = Arc::clone(self.guard.entry());
+        let is_of_work = self.guard.is_of_work();
         Call::new(&self.queue.store, async move |context| {
             if is_of_work {
                 entry.mark_released_by_work();
@@ -111,7 +112,8 @@ impl Leadership {
     /// Waits until a candidate with a higher priority enters, or the leadership is lost.
     pub fn outranked(&self) -> Notice {
         let entry = Arc::clone(self.guard.entry());
-        let (queue, priority) = (self.queue.clone(), self.priority);
+        let queue = self.queue.clone();
+        let priority = self.priority;
         Notice::new(&self.queue.store, async move {
             let mut lost = entry.lost();
             let mut outranked = pin!(wait_until_outranked(&entry, &queue, priority));

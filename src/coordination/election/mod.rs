@@ -138,7 +138,8 @@ impl Election {
     /// The errors of [`Lock::acquire`](crate::lock::Lock::acquire).
     pub fn campaign(&self, session: &Session, value: impl IntoBytes) -> Call<Leadership> {
         let prepared = self.prepare(session);
-        let (value, priority) = (value.into_bytes(), self.priority);
+        let value = value.into_bytes();
+        let priority = self.priority;
         let campaign = async move |context| {
             let (queue, session_ref) = prepared?;
             session_ref.run(campaign(queue, &session_ref, value, priority, &context)).await
@@ -235,7 +236,8 @@ impl Election {
         key: impl IntoBytes,
         token: Revision,
     ) -> Call<Leadership> {
-        let (prepared, key) = (self.prepare(session), key.into_bytes());
+        let prepared = self.prepare(session);
+        let key = key.into_bytes();
         Call::new(&self.store, async move |context| {
             let (queue, session_ref) = prepared?;
             let lease = session_ref.lease();

@@ -50,7 +50,8 @@ impl Election {
         V: IntoBytes,
         F: AsyncFnOnce(Leadership) -> Result<(), E> + Clone,
     {
-        let (election, value) = (self.clone(), value.into_bytes());
+        let election = self.clone();
+        let value = value.into_bytes();
         keep_role(&self.store, "election", &self.name, (), move |tenure| {
             election.clone().lead_once(value.clone(), tenure, work.clone())
         })
@@ -64,7 +65,8 @@ impl Election {
     ) -> Result<(), E> {
         let leadership = self.campaign(&tenure.session, value).await?;
         tenure.begin(Some(&leadership));
-        let (guard, queue) = (leadership.share(&tenure.stop), leadership.queue.clone());
+        let guard = leadership.share(&tenure.stop);
+        let queue = leadership.queue.clone();
         let work = work(Leadership::new(guard, queue, self.priority));
         leadership.guard.run_unless(leadership.outranked(), work).await?
     }

@@ -188,7 +188,9 @@ fn a_leadership_is_resumed_with_its_lease() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     let lead = elect(&store, &session, "one");
-    let (key, token, lease) = (lead.key().clone(), lead.token(), session.lease());
+    let key = lead.key().clone();
+    let token = lead.token();
+    let lease = session.lease();
     session.orphan();
     std::mem::forget(lead);
     let new_session = store.session(secs(1)).lease(lease).wait().unwrap();
@@ -400,7 +402,8 @@ fn a_leadership_is_resumed_with_its_own_priority() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let lead = store.election("e").priority(5).campaign(&session, "one").wait().unwrap();
-    let (key, token) = (lead.key().clone(), lead.token());
+    let key = lead.key().clone();
+    let token = lead.token();
     let resumed = store.election("e").resume(&session, key, token).wait().unwrap();
     let mut outranked = resumed.outranked();
     for (priority, is_higher) in [(1, false), (5, false), (6, true)] {

@@ -242,7 +242,8 @@ fn a_transaction_commits_only_while_the_lock_is_held() {
         guard.store().txn().then((Op::put("k", value), Op::get("k"))).wait()
     };
     let done = put(&guard, "1").unwrap();
-    let (written, read) = (done.put(0).unwrap(), done.get(1).unwrap());
+    let written = done.put(0).unwrap();
+    let read = done.get(1).unwrap();
     assert_eq!(
         (done.header.revision, written.header.revision),
         (Revision::new(3), Revision::new(3))
@@ -335,7 +336,8 @@ fn errors_name_the_lock_and_the_cause() {
         acquire.wait_timeout(Duration::ZERO).unwrap_err().to_string()
     };
     assert!(acquire(&sessions[0]).contains("this session already holds \"l\""));
-    let (lease, token) = (sessions[0].lease(), guard.token());
+    let lease = sessions[0].lease();
+    let token = guard.token();
     let held = format!("\"l\" is held by member \"a\" (lease {lease}, token {token})");
     assert!(acquire(&sessions[1]).ends_with(&format!("{held}; waiting callers: 1")));
     drop(sessions);
@@ -501,7 +503,8 @@ fn calls_and_guards_can_move_to_other_threads() {
     shared(&session);
     movable(&store.session(secs(1)));
     movable(&session.lost());
-    let (lock, election) = (store.lock("l"), store.election("e"));
+    let lock = store.lock("l");
+    let election = store.election("e");
     shared(&(lock.clone(), election.clone()));
     movable(&lock.acquire(&session));
     let guard = acquired(&store, &session);

@@ -44,11 +44,13 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
         goal: &'static str,
         claim: impl FnOnce(Consumer<T>, CallContext) -> F + Send + 'static,
     ) -> Claim<R> {
-        let (queue, session_ref) = (self.clone(), SessionRef::new(&self.store, session));
+        let queue = self.clone();
+        let session_ref = SessionRef::new(&self.store, session);
         let call = LazyCall::new(ClaimOptions::default(), move |options| {
             let store = queue.store.clone();
             let steps = async move |context: CallContext| {
-                let (session_ref, store) = (session_ref?, context.store.clone());
+                let session_ref = session_ref?;
+                let store = context.store.clone();
                 let consumer = Consumer::new(queue, session_ref.clone(), options, None)?;
                 session_ref.run(run_fenced(&store, claim(consumer, context))).await
             };
@@ -212,14 +214,16 @@ impl<T: ?Sized> Consumer<T> {
     }
 
     fn count_ready(&self) -> RangeRead {
-        let (store, ready) = (&self.queue.store, JobPart::State(JobState::Ready));
+        let store = &self.queue.store;
+        let ready = JobPart::State(JobState::Ready);
         let ready = store.scope().strip_key(&ready.prefix(&self.command.queue));
         store.range(KeyRange::prefix(ready)).count_only()
     }
 
     /// Returns whether this process has a ready job in its memory, which saves a request.
     fn has_local_job(&self) -> bool {
-        let (store, count) = (&self.queue.store, self.count_ready().serializable());
+        let store = &self.queue.store;
+        let count = self.count_ready().serializable();
         let read = Call::new(store, async move |context| context.run(count).await);
         store.read_now(read).is_some_and(|read| read.is_ok_and(|ready| ready.count > 0))
     }
@@ -270,7 +274,9 @@ struct PendingClaim {
 impl PendingClaim {
     fn new(store: &Store, command: &ClaimCommand) -> Result<Self> {
         store.check_pending_deletions()?;
-        let (queue, lease, tag) = (command.queue.clone(), command.lease, store.unique_tag());
+        let queue = command.queue.clone();
+        let lease = command.lease;
+        let tag = store.unique_tag();
         let payload =
             encode_command(store, &Command::Claim(ClaimCommand { tag, ..command.clone() }))?;
         let unclaim = Command::Job(JobCommand { queue, change: JobChange::Unclaim { lease, tag } });

@@ -154,7 +154,8 @@ impl EnqueueMethod {
         if self.id.as_ref().is_some_and(Bytes::is_empty) {
             return Err(Error::invalid("the id of a job is empty: an id has at least one byte"));
         }
-        let (id, id_window) = (self.id.clone(), short_millis("id window", self.id_window)?);
+        let id_window = short_millis("id window", self.id_window)?;
+        let id = self.id.clone();
         let job = NewJob { id: id.unwrap_or_default(), value, id_window, ..self.job.clone() };
         let command = JobCommand { queue, change: JobChange::Enqueue(job) };
         command.check().map(|()| command)

@@ -76,7 +76,8 @@ impl<T: ?Sized> Job<T> {
         claimed: &ClaimedJob,
         stop: Option<StopSignal>,
     ) -> Self {
-        let (attempt, priority) = (u32::from(claimed.attempts) + 1, claimed.priority);
+        let attempt = u32::from(claimed.attempts) + 1;
+        let priority = claimed.priority;
         Self { value, attempt, priority, claim, stop: stop.unwrap_or_default() }
     }
 
@@ -141,7 +142,8 @@ impl<T: ?Sized> Job<T> {
 
     /// Waits until the work [should end](Self::is_stopping).
     pub fn stopping(&self) -> Notice {
-        let (stop, lost) = (self.stop.clone(), self.lost());
+        let stop = self.stop.clone();
+        let lost = self.lost();
         Notice::new(
             self.store(),
             async move { run_unless(stop.raised(), lost).await.unwrap_or(()) },
@@ -202,7 +204,8 @@ impl<T: ?Sized> Job<T> {
     ///
     /// The errors of [`fail`](Self::fail).
     pub fn extend(&self, limit: Duration) -> Call<()> {
-        let (claim, time_limit) = (Arc::clone(&self.claim), millis(limit).max(1));
+        let claim = Arc::clone(&self.claim);
+        let time_limit = millis(limit).max(1);
         Call::new(self.store(), async move |context| {
             let change = JobChange::Extend { claim: claim.to_ref(), time_limit };
             change_jobs(&context, claim.queue.clone(), change).await.map(drop)
@@ -310,7 +313,8 @@ impl HeldClaim {
     }
 
     pub(super) fn to_ref(&self) -> ClaimRef {
-        let (token, lease) = (self.fence.token(), self.fence.session_ref.lease());
+        let token = self.fence.token();
+        let lease = self.fence.session_ref.lease();
         ClaimRef { id: Bytes::copy_from_slice(self.id.as_bytes()), token, lease }
     }
 

@@ -133,7 +133,8 @@ impl<T: ?Sized> Queue<T> {
     where
         T: 'static,
     {
-        let (id, decode) = (id.into(), self.decode);
+        let id = id.into();
+        let decode = self.decode;
         self.read(async move |reader| {
             let key = JobKey { queue: &reader.queue, id: id.as_bytes() }.of(JobPart::Value);
             let found = reader.context.run(reader.context.store.get(key)).await?.kv;
@@ -220,8 +221,8 @@ impl QueueReader {
                 "cannot list {limit} jobs (limit 1 to {MAX_LIMIT})"
             )));
         }
-        let (all, first) =
-            (self.range(state), after.map(|id| format!("{id}\0")).unwrap_or_default());
+        let all = self.range(state);
+        let first = after.map(|id| format!("{id}\0")).unwrap_or_default();
         let start = [all.start(), first.as_bytes()].concat();
         let rest = &start[..]..all.end().expect("the range of a state has an end");
         let page = self.context.run(self.context.store.range(rest).limit(limit)).await?;
@@ -243,7 +244,8 @@ impl QueueReader {
         let Some((job, JobPart::State(state))) = JobKey::parse(kv.key()) else {
             return Err(crate::api::call::unexpected_response());
         };
-        let (record, mut last_error) = (JobRecord::of(kv), None);
+        let record = JobRecord::of(kv);
+        let mut last_error = None;
         if record.attempts > 0 {
             let read = self.context.store.get(job.of(JobPart::Error)).at(revision).serializable();
             let found = self.context.run(read).await?.kv;

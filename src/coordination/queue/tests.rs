@@ -72,7 +72,8 @@ fn queues_and_data_with_similar_names_are_apart() {
 #[test]
 fn bad_input_is_refused_before_a_write() {
     let (node, queue, session) = open_queue();
-    let (store, claim) = (&queue.store, || queue.claim(&session));
+    let store = &queue.store;
+    let claim = || queue.claim(&session);
     node.take_log();
     let errors = [
         store.queue("").enqueue("").wait().err(),
@@ -105,7 +106,8 @@ fn a_consumer_writes_only_if_a_job_is_ready() {
     let (node, queue, session) = open_queue();
     queue.enqueue("later").delay(SECOND).wait().unwrap();
     node.take_log();
-    let (mut waiting, mut limited) = (queue.claim(&session), queue.claim(&session).timeout(SECOND));
+    let mut waiting = queue.claim(&session);
+    let mut limited = queue.claim(&session).timeout(SECOND);
     assert!(poll_once(&mut waiting).is_none() && poll_once(&mut limited).is_none());
     assert!(queue.try_claim(&session).wait().unwrap().is_none());
     node.tick(SECOND);
@@ -210,7 +212,8 @@ fn a_full_queue_refuses_the_producer_until_a_job_ends() {
     let (_, queue, session) = open_queue();
     let add = || queue.enqueue("").max_len(1).wait();
     add().unwrap();
-    let (job, error) = (queue.claim(&session).wait().unwrap(), add().unwrap_err());
+    let job = queue.claim(&session).wait().unwrap();
+    let error = add().unwrap_err();
     assert!(error.is_overloaded() && !error.is_unknown(), "{error}");
     assert_eq!(error.to_string(), "the queue is full: 1 jobs (max_len is 1): retry later");
     job.reject("no").wait().unwrap();

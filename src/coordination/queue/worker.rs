@@ -73,7 +73,8 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
         F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
         E: Display,
     {
-        let (queue, options) = (self.clone(), WorkerOptions::default());
+        let queue = self.clone();
+        let options = WorkerOptions::default();
         keep_role(&self.store, "worker", &self.name, options.clone(), move |tenure| {
             serve(queue.clone(), *options.0.lock(), tenure, work.clone())
         })
@@ -178,7 +179,8 @@ impl Worker {
         &self,
         consumer: &mut Consumer<T>,
     ) -> Result<(ReleaseOnDrop, Job<T>)> {
-        let (store, mut backoff) = (&self.context.store, RoleBackoff::default());
+        let store = &self.context.store;
+        let mut backoff = RoleBackoff::default();
         loop {
             match consumer.next(&self.context).await {
                 Ok(job) => return Ok((ReleaseOnDrop(Arc::clone(&job.claim)), job)),
@@ -202,7 +204,8 @@ impl Worker {
         if let Err(error) = outcome
             && self.failure_log.allows(store.now())
         {
-            let (queue, job) = (self.name.escape_ascii(), claim.id());
+            let queue = self.name.escape_ascii();
+            let job = claim.id();
             tracing::warn!(%queue, job, error, "a job has failed");
         }
         let change = || match outcome {
@@ -226,7 +229,8 @@ async fn run_unless_lost(
     claim: &HeldClaim,
     work: impl Future<Output = Result<(), String>>,
 ) -> Option<Result<(), String>> {
-    let (mut work, mut lost) = (Box::pin(AssertUnwindSafe(work).catch_unwind()), None);
+    let mut work = Box::pin(AssertUnwindSafe(work).catch_unwind());
+    let mut lost = None;
     let outcome = poll_fn(|context| {
         // Work that ends the claim itself continues after that.
         let is_lost = || !claim.is_ending() && claim.fence.is_lost();

@@ -62,7 +62,8 @@ impl RoleHandle {
     pub fn changed(&self, seen: RoleStatus) -> Notice {
         let control = Arc::clone(&self.control);
         Notice::new(&self.control.store, async move {
-            let (mut waker, mut lost) = (WakerSlot::new(&control.wakers), None);
+            let mut waker = WakerSlot::new(&control.wakers);
+            let mut lost = None;
             poll_fn(|context| {
                 waker.set(context.waker());
                 let (status, held) = control.status();
@@ -194,7 +195,9 @@ impl RoleControl {
     /// Returns the status, and the role if it is held.
     fn status(&self) -> (RoleStatus, Option<HeldRole>) {
         let state = self.state.lock();
-        let (held, gains, has_ended) = (state.held.clone(), state.gains, state.has_ended);
+        let held = state.held.clone();
+        let gains = state.gains;
+        let has_ended = state.has_ended;
         // The check of a fence can wake tasks.
         drop(state);
         let held = held.filter(|held| !has_ended && !held.is_lost());

@@ -111,7 +111,8 @@ struct RoleOptions {
 
 impl Default for RoleOptions {
     fn default() -> Self {
-        let (ttl, grace) = (Duration::from_secs(10), Duration::from_secs(5));
+        let ttl = Duration::from_secs(10);
+        let grace = Duration::from_secs(5);
         Self { ttl, grace, stall_timeout: None, ends_on_crash: false }
     }
 }

@@ -43,7 +43,8 @@ pub(in crate::coordination) async fn run_unless<T, U>(
     event: impl Future<Output = U>,
     steps: impl Future<Output = T>,
 ) -> Result<T, U> {
-    let (mut event, mut steps) = (pin!(event), pin!(steps));
+    let mut event = pin!(event);
+    let mut steps = pin!(steps);
     poll_fn(|context| {
         // Check before polling the steps, which must not continue after a known loss.
         if let Poll::Ready(output) = event.as_mut().poll(context) {

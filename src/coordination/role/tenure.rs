@@ -39,13 +39,16 @@ impl Tenure {
     /// Records that the role is held: with `guard`, or else with the session alone.
     pub(in crate::coordination) fn begin(&self, guard: Option<&LockGuard>) {
         let fence = guard.map(|guard| Arc::clone(&**guard.entry()));
-        let (session, since) = (self.session.clone(), self.control.store.now());
+        let session = self.session.clone();
+        let since = self.control.store.now();
         self.control.set_held(Some(HeldRole { session, fence, since }));
     }
 
     /// Returns the future that completes when the work must be dropped after a stop.
     fn overdue(&self) -> impl Future<Output = ()> + use<> {
-        let (control, stop, grace) = (Arc::clone(&self.control), self.stop.clone(), self.grace);
+        let control = Arc::clone(&self.control);
+        let stop = self.stop.clone();
+        let grace = self.grace;
         async move {
             stop.raised().await;
             if control.has_gained() {
@@ -74,7 +77,8 @@ impl TenureRunner {
         F: Future<Output = Result<(), E>>,
         E: WorkError<K>,
     {
-        let (store, options) = (self.control.store.clone(), self.control.options());
+        let store = self.control.store.clone();
+        let options = self.control.options();
         check_options(&options)?;
         while let Some(stop) = self.control.start_tenure() {
             let mut held_for = Duration::ZERO;

@@ -31,7 +31,8 @@ fn advance<F: Future + Unpin>(node: &FakeNode, span: Duration, role: &mut F) -> 
 #[test]
 fn the_pause_grows_to_a_bound_and_is_short_again_after_a_success() {
     let (node, store) = responding_node();
-    let (runs, run_time) = (Cell::new(0), Cell::new(Duration::ZERO));
+    let runs = Cell::new(0);
+    let run_time = Cell::new(Duration::ZERO);
     let mut role = store.lock("l").hold(async |_| {
         runs.set(runs.get() + 1);
         node.advance_clock(run_time.take());
@@ -74,7 +75,8 @@ fn work_that_is_asked_to_stop_can_still_write() {
 fn only_a_holder_has_a_grace_period() {
     let (node, store) = responding_node();
     let hold = || store.lock("l").hold(async |_| pending::<Result<()>>().await).grace(GRACE);
-    let (mut holder, mut waiter) = (hold(), hold());
+    let mut holder = hold();
+    let mut waiter = hold();
     assert!(poll_once(&mut holder).is_none() && poll_once(&mut waiter).is_none());
     waiter.handle().stop();
     poll_once(&mut waiter).unwrap().unwrap();
@@ -111,8 +113,10 @@ fn a_host_observes_gains_and_losses_and_resigns() {
             Ok(())
         })
     };
-    let (mut first, mut second) = (hold(), hold());
-    let (handle, other) = (first.handle(), second.handle());
+    let mut first = hold();
+    let mut second = hold();
+    let handle = first.handle();
+    let other = second.handle();
     let mut gained = handle.changed(handle.status());
     assert!(poll_once(&mut gained).is_none());
     assert!(poll_once(&mut first).is_none() && poll_once(&mut second).is_none());
@@ -162,7 +166,8 @@ fn keeping_or_dropping_the_guard_of_the_work_has_no_effect() {
 /// REC-44
 #[test]
 fn work_that_releases_the_role_is_not_repeated() {
-    let ((_, store), ends) = (responding_node(), RefCell::new(0));
+    let (_, store) = responding_node();
+    let ends = RefCell::new(0);
     let finish = async |was_held: bool| {
         assert!(was_held && all_keys(&store).is_empty());
         // A second poll lets the loop notice that the key is gone.

@@ -8,7 +8,8 @@ use crate::mvcc::KeyRange;
 #[test]
 fn readers_and_writers_have_separate_directories() {
     let (_, store) = responding_node();
-    let (lock, session) = (store.scoped("s/").rw_lock("l"), open_session(&store));
+    let lock = store.scoped("s/").rw_lock("l");
+    let session = open_session(&store);
     let reader = block_on(lock.read(&session)).unwrap();
     assert!(reader.key().starts_with(&reserved("#rw-lock/l/read/")) && !reader.is_lost());
     assert!(block_on(lock.try_read(&session)).unwrap().is_some());

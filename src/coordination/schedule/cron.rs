@@ -56,7 +56,8 @@ impl CronTimes {
         let mut offset = self.zone.to_offset(after);
         let mut changes = self.zone.following(after).take_while(|it| it.timestamp() < before);
         changes.find_map(|change| {
-            let (at, old) = (change.timestamp(), std::mem::replace(&mut offset, change.offset()));
+            let at = change.timestamp();
+            let old = std::mem::replace(&mut offset, change.offset());
             let skipped = self.search(at, TimeZone::fixed(old), true)?;
             (skipped.duration_since(at) < offset.duration_since(old)).then_some(at)
         })

@@ -115,7 +115,8 @@ impl Schedules {
     ///
     /// The errors of [`Schedule`] and of [`Schedules`].
     pub fn declare(&self, schedule: Schedule) -> Call<bool> {
-        let (checked, clock) = (schedule.check(&self.store), self.clock.clone());
+        let checked = schedule.check(&self.store);
+        let clock = self.clock.clone();
         Call::new(&self.store, async move |context| {
             let (name, definition) = checked?;
             declare(&context, &clock, &name, &definition, UnreadableRecord::Replace).await
@@ -170,7 +171,8 @@ impl Schedules {
     ///
     /// The errors of [`Schedules`] and of [`Enqueue`](crate::queue::Enqueue).
     pub fn trigger(&self, name: impl Into<String>) -> Call<Option<String>> {
-        let (name, clock) = (name.into(), self.clock.clone());
+        let name = name.into();
+        let clock = self.clock.clone();
         Call::new(&self.store, async move |context| {
             loop {
                 let (mut record, revision) = read_existing(&context, &name).await?;
@@ -206,7 +208,8 @@ impl Schedules {
     ///
     /// The errors of [`Get`](crate::kv::Get).
     pub fn get(&self, name: impl Into<String>) -> Call<Option<ScheduleInfo>> {
-        let (key, clock) = (record_key(&name.into()), self.clock.clone());
+        let key = record_key(&name.into());
+        let clock = self.clock.clone();
         Call::new(&self.store, async move |context| {
             let found = context.run(context.store.get(key?)).await?.kv;
             Ok(found.map(|kv| ScheduleInfo::new(&kv, clock.now())))
@@ -222,7 +225,8 @@ impl Schedules {
         let clock = self.clock.clone();
         Call::new(&self.store, async move |context| {
             let mut chunks = context.run(context.store.chunks(all_records())).await?;
-            let (mut all, now) = (Vec::new(), clock.now());
+            let mut all = Vec::new();
+            let now = clock.now();
             while let Some(chunk) = chunks.next().await {
                 all.extend(chunk?.iter().map(|kv| ScheduleInfo::new(kv, now)));
             }

@@ -99,13 +99,15 @@ impl ScheduleRecord {
         let due = times.oldest_of_latest(self.cursor, now, kept)?;
         let is_skipped = overlaps || (policy == MissedRuns::Skip && now - due > MAX_LATENESS);
         let skipped = times.count(self.cursor, due - 1) + u64::from(is_skipped);
-        (self.cursor, self.skipped) = (due, self.skipped.saturating_add(skipped));
+        self.cursor = due;
+        self.skipped = self.skipped.saturating_add(skipped);
         (!is_skipped).then_some(due)
     }
 
     /// Counts a run, and returns the request that must commit together with the record.
     pub(super) fn add_run(&mut self, store: &Store, id: String) -> Enqueue {
-        (self.runs, self.last_job) = (self.runs.saturating_add(1), Some(id.clone()));
+        self.runs = self.runs.saturating_add(1);
+        self.last_job = Some(id.clone());
         self.definition.job.to_request(store, id)
     }
 
@@ -119,7 +121,8 @@ impl ScheduleRecord {
         read_at: Revision,
         job: Option<Enqueue>,
     ) -> Result<Option<Revision>> {
-        let (key, mut value) = (record_key(name)?, BytesMut::new());
+        let key = record_key(name)?;
+        let mut value = BytesMut::new();
         VERSION.encode_to(&mut value);
         self.encode_to(&mut value);
         let is_unchanged = Compare::mod_revision(KeyRange::key(&key)).equals(read_at);

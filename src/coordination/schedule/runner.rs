@@ -147,7 +147,8 @@ async fn declare_all(
 
 /// Runs the stored schedules. Completes only with an error.
 async fn run_all(context: &CallContext, clock: &WallClock) -> Result<()> {
-    let (store, mut retries) = (&context.store, RunnerRetries::default());
+    let store = &context.store;
+    let mut retries = RunnerRetries::default();
     let seed = checksum(0, store.unique_name().as_bytes());
     let runner = RunnerContext { context, clock, rank: seed % 256 };
     loop {
@@ -177,8 +178,10 @@ impl RunnerContext<'_> {
             while let Some(batch) = listing.watcher.try_next()? {
                 schedules.apply(&batch);
             }
-            let (mut due, mut pause) = (Vec::new(), MAX_WAIT);
-            let (now, wall_time) = (store.now(), self.clock.now());
+            let mut due = Vec::new();
+            let mut pause = MAX_WAIT;
+            let now = store.now();
+            let wall_time = self.clock.now();
             for schedule in schedules.0.values_mut() {
                 match schedule.time_left(now, wall_time, self.rank) {
                     Duration::ZERO => due.push(schedule),
@@ -268,7 +271,8 @@ impl WatchedSchedule {
             }
         };
         if record.is_ahead(wall_time) && self.log.allows(now) {
-            let (schedule, ahead) = (&self.name, Duration::from_millis(record.cursor - wall_time));
+            let schedule = &self.name;
+            let ahead = Duration::from_millis(record.cursor - wall_time);
             tracing::warn!(%schedule, ?ahead, "the cursor of a schedule is in the future");
         }
         let Some(due) = self.next_due else { return Duration::MAX };
@@ -287,7 +291,8 @@ impl WatchedSchedule {
 
     /// Handles the next due time. After a failure, a later attempt follows.
     async fn run(&mut self, runner: &RunnerContext<'_>) {
-        let (result, store) = (self.try_run(runner).await, &runner.context.store);
+        let result = self.try_run(runner).await;
+        let store = &runner.context.store;
         self.not_before = Some(store.now().after(self.backoff.next_pause(Duration::ZERO)));
         if let Err(error) = result {
             self.report(store.now(), &error);
@@ -304,7 +309,8 @@ impl WatchedSchedule {
         let RunnerContext { context, clock, .. } = runner;
         let (before, timetable) = self.parsed.as_ref().map_err(Error::duplicate)?;
         // The clock comes first. Otherwise a job that has just finished could skip a later run.
-        let (mut record, now) = (before.clone(), clock.now());
+        let mut record = before.clone();
+        let now = clock.now();
         let due = record.advance(timetable, now, before.would_overlap(context).await?);
         if record != *before {
             let job = due.map(|due| record.add_run(&context.store, job_id(&self.name, due)));

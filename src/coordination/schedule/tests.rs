@@ -28,7 +28,8 @@ struct ScheduleBench {
 impl ScheduleBench {
     /// Starts shortly after hour 10.
     fn new() -> Self {
-        let ((node, store), time) = (responding_node(), Arc::new(Mutex::new(10 * HOUR + 7)));
+        let (node, store) = responding_node();
+        let time = Arc::new(Mutex::new(10 * HOUR + 7));
         let clock = Arc::clone(&time);
         let schedules = store.schedules().with_clock(move || to_system_time(*clock.lock()));
         Self { node, store, schedules, time }
@@ -274,7 +275,8 @@ fn a_clock_that_steps_back_repeats_nothing_until_a_reset() {
 #[test]
 fn a_schedule_is_paused_triggered_resumed_and_deleted() {
     let bench = ScheduleBench::new();
-    let (schedules, mut runner) = (&bench.schedules, bench.start([bench.hourly("a")]));
+    let schedules = &bench.schedules;
+    let mut runner = bench.start([bench.hourly("a")]);
     schedules.pause("a").wait().unwrap();
     assert!(schedules.declare(bench.hourly("a").missed_runs(MissedRuns::Skip)).wait().unwrap());
     bench.run_at(12 * HOUR, &mut runner);
@@ -303,7 +305,8 @@ fn a_schedule_is_paused_triggered_resumed_and_deleted() {
 #[test]
 fn an_invalid_schedule_is_refused() {
     let bench = ScheduleBench::new();
-    let (second, queue) = (Duration::from_secs(1), bench.store.queue("q"));
+    let second = Duration::from_secs(1);
+    let queue = bench.store.queue("q");
     let every = |interval| Schedule::every("a", interval, bench.job());
     let with_job = |job| Schedule::every("a", second, job);
     for (schedule, text) in [

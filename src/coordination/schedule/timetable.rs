@@ -79,7 +79,8 @@ impl Timetable {
     /// The work is logarithmic in the length of the span, so no outage is too long.
     pub(super) fn oldest_of_latest(&self, after: u64, until: u64, runs: usize) -> Option<u64> {
         let has_more = |after| self.between(after, until).nth(runs).is_some();
-        let (mut low, mut high) = (after, if has_more(after) { until } else { after });
+        let mut low = after;
+        let mut high = if has_more(after) { until } else { after };
         while high - low > 1 {
             let middle = low.midpoint(high);
             *(if has_more(middle) { &mut low } else { &mut high }) = middle;

@@ -15,7 +15,8 @@ fn count(store: &Store) -> u64 {
 #[test]
 fn a_released_permit_goes_to_the_next_caller() {
     let (node, store) = responding_node();
-    let (semaphore, session) = (store.semaphore("s", 2), open_session(&store));
+    let semaphore = store.semaphore("s", 2);
+    let session = open_session(&store);
     let first = block_on(semaphore.acquire(&session)).unwrap();
     let second = block_on(semaphore.acquire(&session)).unwrap();
     assert!(second.token() > first.token());
@@ -55,7 +56,8 @@ fn a_different_number_of_permits_is_rejected() {
 #[test]
 fn a_release_wakes_only_the_callers_that_it_may_unblock() {
     let (node, store) = responding_node();
-    let (semaphore, session) = (store.semaphore("s", 2), open_session(&store));
+    let semaphore = store.semaphore("s", 2);
+    let session = open_session(&store);
     let mut holders = Vec::from([(); 2].map(|()| block_on(semaphore.acquire(&session)).unwrap()));
     let mut waiting = Vec::from([(); 6].map(|()| (semaphore.acquire(&session), WakeSignal::new())));
     waiting.iter_mut().for_each(|(call, signal)| assert!(signal.poll(call).is_none()));
@@ -77,7 +79,8 @@ fn a_release_wakes_only_the_callers_that_it_may_unblock() {
 #[test]
 fn with_many_permits_every_release_wakes_all_waiters() {
     let (node, store) = responding_node();
-    let (semaphore, session) = (store.semaphore("s", MAX_WATCHED_KEYS + 1), open_session(&store));
+    let semaphore = store.semaphore("s", MAX_WATCHED_KEYS + 1);
+    let session = open_session(&store);
     let mut holders: Vec<LockGuard> =
         (0..=MAX_WATCHED_KEYS).map(|_| block_on(semaphore.acquire(&session)).unwrap()).collect();
     let mut waiting = [(); 2].map(|()| semaphore.acquire(&session));

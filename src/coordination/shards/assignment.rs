@@ -11,7 +11,8 @@ pub(super) fn assign(workers: usize, owners: &[Option<usize>]) -> Vec<Option<usi
     if workers == 0 {
         return vec![None; owners.len()];
     }
-    let (share, remainder) = (owners.len() / workers, owners.len() % workers);
+    let share = owners.len() / workers;
+    let remainder = owners.len() % workers;
     let mut counts = vec![0; workers];
     owners.iter().flatten().for_each(|worker| counts[*worker] += 1);
     // The remainder goes first to the workers for which it saves a move.

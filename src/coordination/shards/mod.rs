@@ -153,7 +153,8 @@ impl Shards {
         F: AsyncFnOnce(Shard) -> Result<(), E> + Clone,
         E: fmt::Display,
     {
-        let (shards, name) = (self.clone(), worker.to_owned());
+        let shards = self.clone();
+        let name = worker.to_owned();
         keep_role(&self.store, "shards", &self.name, (), move |tenure| {
             worker::serve(shards.clone(), name.clone(), tenure, work.clone())
         })

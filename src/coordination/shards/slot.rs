@@ -40,7 +40,8 @@ pub(super) enum SlotAction {
 
 impl ShardSlot {
     pub(super) fn new(fence: Fence, now: Instant) -> Self {
-        let (stop, backoff) = (StopSignal::default(), RoleBackoff::default());
+        let stop = StopSignal::default();
+        let backoff = RoleBackoff::default();
         let guard = LockGuard::for_work(WaitQueueEntry::from_fence(fence).into(), &stop);
         Self { guard, stop, running: None, due: Some(now), started_at: now, backoff }
     }
@@ -70,7 +71,8 @@ impl ShardSlot {
             }
             None if is_due => {
                 let (running, abort) = AbortHandle::new_pair();
-                (self.running, self.started_at) = (Some(running), now);
+                self.running = Some(running);
+                self.started_at = now;
                 let shard = Shard { guard: self.guard.share(&self.stop), index };
                 return SlotAction::Start(ShardRun { shard, abort });
             }
@@ -109,7 +111,8 @@ impl ShardRun {
         self,
         work: impl AsyncFnOnce(Shard) -> Result<(), E>,
     ) -> (usize, Option<String>) {
-        let (index, shard) = (self.shard.index, self.shard);
+        let index = self.shard.index;
+        let shard = self.shard;
         let work = async move { work(shard).await.err().map(|error| format!("{error:#}")) };
         let failure = match AssertUnwindSafe(Abortable::new(work, self.abort)).catch_unwind().await
         {

@@ -51,7 +51,9 @@ pub(super) async fn serve<E: fmt::Display>(
     let steps = poll_fn(move |context| {
         if stop.as_mut().poll(context).is_ready() {
             // Leave first, so that the others take each shard as soon as it is released.
-            (worker.registration, worker.plan, worker.is_outdated) = (None, None, true);
+            worker.registration = None;
+            worker.plan = None;
+            worker.is_outdated = true;
         }
         worker.poll_events(context)?;
         let has_reconciled = std::mem::take(&mut worker.is_outdated);
@@ -108,7 +110,8 @@ struct ShardWorker {
 impl ShardWorker {
     /// Registers the worker, and checks or stores the count.
     async fn start(shards: &Shards, name: String, tenure: &Tenure) -> Result<Self> {
-        let (store, keys) = (shards.store.clone(), shards.keys()?);
+        let store = shards.store.clone();
+        let keys = shards.keys()?;
         // Register first: `reset` cannot delete the count after that.
         let options =
             EnterOptions { suffix: format!("-{}", keys.count), ..EnterOptions::default() };
@@ -166,31 +169,38 @@ impl ShardWorker {
                     self.log(None, &error);
                 }
             }
-            (self.write, self.is_outdated) = (None, true);
+            self.write = None;
+            self.is_outdated = true;
         }
         while let Poll::Ready(changed) = self.mirror.poll_item(context) {
             changed?;
-            (self.plan, self.is_outdated) = (None, true);
+            self.plan = None;
+            self.is_outdated = true;
         }
         if let Some((_, timer)) = &mut self.timer
             && let Poll::Ready(expired) = Pin::new(timer).poll(context)
         {
             expired?;
-            (self.timer, self.is_outdated) = (None, true);
+            self.timer = None;
+            self.is_outdated = true;
         }
         Ok(())
     }
 
     /// Stops, releases and claims shards. Returns the work to start.
     fn reconcile(&mut self) -> Result<Vec<ShardRun>> {
-        let (now, lease) = (self.store.now(), self.session_ref.lease());
+        let now = self.store.now();
+        let lease = self.session_ref.lease();
         let ShardPlan { owners, is_assigned } =
             self.plan.take().map_or_else(|| self.new_plan(), Ok)?;
-        let (mut runs, mut releases, mut claims) = (Vec::new(), Vec::new(), Vec::new());
+        let mut runs = Vec::new();
+        let mut releases = Vec::new();
+        let mut claims = Vec::new();
         for (index, owner) in owners.iter().enumerate() {
             let token = owner.filter(|owner| owner.0 == lease).map(|owner| owner.1);
             if let (None, Some(token)) = (&self.slots[index], token) {
-                let (session_ref, key) = (self.session_ref.clone(), self.keys.owner(index));
+                let session_ref = self.session_ref.clone();
+                let key = self.keys.owner(index);
                 let fence = Fence::watched_by_holder(&self.store, session_ref, key, token)?;
                 self.slots[index] = Some(ShardSlot::new(fence, now));
             }
@@ -306,7 +316,8 @@ impl ShardWorker {
 
     fn log(&self, shard: Option<usize>, error: &dyn fmt::Display) {
         if self.log_limit.allows(self.store.now()) {
-            let (shards, worker) = (self.keys.name.escape_ascii(), &self.name);
+            let shards = self.keys.name.escape_ascii();
+            let worker = &self.name;
             tracing::warn!(
                 %shards, %worker, shard, %error,
                 "a worker of shards continues after an error"

@@ -150,7 +150,8 @@ impl Scheduler for FakeClient {
 #[test]
 fn a_hand_over_needs_one_read_without_a_timeout() {
     let (client, store, _) = connect();
-    let (session, lock) = (open_session(&store), store.rw_lock("l"));
+    let session = open_session(&store);
+    let lock = store.rw_lock("l");
     let reader = lock.read(&session).wait().unwrap();
     let mut writer = lock.write(&session);
     assert!(poll_once(&mut writer).is_none());
@@ -167,7 +168,8 @@ fn a_turn_is_not_granted_to_an_entry_that_is_gone() {
     for max_txn_ops in [1, 2, 6] {
         let (client, store, member) = connect();
         client.state.lock().max_txn_ops = Some(max_txn_ops);
-        let (session, lock) = (open_session(&store), store.rw_lock("l"));
+        let session = open_session(&store);
+        let lock = store.rw_lock("l");
         let _first = lock.write(&session).wait().unwrap();
         let mut second = lock.write(&session);
         assert!(poll_once(&mut second).is_none());

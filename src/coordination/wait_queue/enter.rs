@@ -86,10 +86,12 @@ impl WaitQueue {
     ) -> Result<Option<LockGuard>> {
         self.store.check_open()?;
         self.store.check_pending_deletions()?;
-        let (lease, seen_revision) = (session_ref.lease(), self.store.info().revision);
+        let lease = session_ref.lease();
+        let seen_revision = self.store.info().revision;
         let name = format!("{lease}-{}{}", self.store.unique_name(), options.suffix);
         let key = Bytes::from([&self.directory[..], name.as_bytes()].concat());
-        let (store, created) = (self.store.clone(), key.clone());
+        let store = self.store.clone();
+        let created = key.clone();
         let txn = self.build_txn(&key, lease, options);
         let tracked = TrackedTxn::new(txn, move |result| match result {
             Ok(done) if done.succeeded() => {

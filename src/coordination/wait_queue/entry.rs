@@ -38,8 +38,8 @@ impl WaitQueueEntry {
     }
 
     pub(in crate::coordination) fn from_fence(fence: Fence) -> Self {
-        let (deletion_requested, released_by_work) =
-            (AtomicBool::new(false), AtomicBool::new(false));
+        let deletion_requested = AtomicBool::new(false);
+        let released_by_work = AtomicBool::new(false);
         Self { fence: Arc::new(fence), deletion_requested, released_by_work }
     }
 
@@ -49,7 +49,8 @@ impl WaitQueueEntry {
         queries: &[EntryQuery<'_>],
         mode: ReadMode<'_>,
     ) -> Result<WaitQueueView> {
-        let (store, own_key) = (&self.store, Some(&self.key));
+        let store = &self.store;
+        let own_key = Some(&self.key);
         let view = WaitQueueReader { store, own_key, mode }.read(queries).await?;
         // Other entries ignore a key without its lease, so the holder must not rely on such a key.
         if !view.own.as_ref().is_some_and(|kv| self.matches(kv)) {
@@ -87,7 +88,8 @@ impl WaitQueueEntry {
         // Mark the entry as lost first: once the key is deleted, the next client can take its turn.
         self.mark_removed();
         let is_first = !self.deletion_requested.swap(true, Ordering::SeqCst);
-        let (lease, age) = (self.session_ref.lease(), KeyAge::CreatedAt(self.token()));
+        let lease = self.session_ref.lease();
+        let age = KeyAge::CreatedAt(self.token());
         is_first.then(|| KeyDeletion::new(&self.store, self.key.clone(), lease, age))
     }
 }

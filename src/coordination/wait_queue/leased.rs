@@ -108,7 +108,8 @@ impl LeasedEntry {
         let oldest = Selection::First.to_range(&queue.directory, MAX_OLDEST_KEYS).keys_only();
         let txn = queue.store.txn().when(Compare::absent(key.clone())).then(create);
         let txn = txn.or_else((update.then(put(&key, lease, value)), Op::get(key.clone()), oldest));
-        let (left, abandoned) = (queue.clone(), key.clone());
+        let left = queue.clone();
+        let abandoned = key.clone();
         let tracked = TrackedTxn::new(txn, move |result| {
             let Ok(done) = result else { return };
             // A key that this write has not created may belong to a holder, unless it still waits.
@@ -134,9 +135,11 @@ impl LeasedEntry {
     /// Waits until no entry is older. Fails if the key is gone.
     async fn wait_turn(mut self, context: &CallContext) -> Result<LeasedKey> {
         let WaitQueue { store, directory } = self.queue.clone();
-        let (key, create_revision) = (self.key.clone(), self.create_revision);
+        let key = self.key.clone();
+        let create_revision = self.create_revision;
         loop {
-            let (own_key, mode) = (Some(&key), ReadMode::Waiting);
+            let own_key = Some(&key);
+            let mode = ReadMode::Waiting;
             let reader = WaitQueueReader { store: &store, own_key, mode };
             let mut view =
                 reader.read(&[(&directory, Selection::Predecessor(create_revision))]).await?;
@@ -155,7 +158,8 @@ impl LeasedEntry {
             };
             self.is_settled = false;
             let watch = |range: KeyRange| store.watch(range).from_revision(revision.next()).start();
-            let (mut own, mut blocker) = (watch(KeyRange::key(key.clone()))?, watch(blocker)?);
+            let mut own = watch(KeyRange::key(key.clone()))?;
+            let mut blocker = watch(blocker)?;
             let is_lost = |event: &Event| !self.matches(event.kv());
             let has_left = |event: &Event| !is_entry_of_any_wait_queue(event.kv());
             poll_fn(|context| match own.poll_event(context, &is_lost) {
@@ -184,7 +188,8 @@ impl LeasedEntry {
 impl Drop for LeasedEntry {
     fn drop(&mut self) {
         if !self.is_settled {
-            let (key, age) = (self.key.clone(), KeyAge::WrittenAt(self.entered_at));
+            let key = self.key.clone();
+            let age = KeyAge::WrittenAt(self.entered_at);
             KeyDeletion::new(&self.queue.store, key, self.lease, age).run_in_background();
         }
     }

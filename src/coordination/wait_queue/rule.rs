@@ -114,7 +114,8 @@ impl LockRule {
         let queries = self.queries(entry.token());
         loop {
             let view = entry.inspect(&queries, ReadMode::Waiting).await?;
-            let (revision, blockers) = (view.revision, self.find_blockers(&view)?);
+            let revision = view.revision;
+            let blockers = self.find_blockers(&view)?;
             drop(view);
             if blockers.is_empty() {
                 return Ok(());

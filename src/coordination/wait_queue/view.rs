@@ -108,8 +108,9 @@ impl WaitQueueReader<'_> {
     async fn read_ranges(&self, mut ranges: Vec<Op>) -> Result<(Revision, Vec<RangeResponse>)> {
         // A halted node can still be read, but its state no longer follows the cluster.
         self.store.check_open()?;
-        let (max_ops, mut revision, mut pages) =
-            (self.store.limits().max_txn_ops, None, Vec::new());
+        let max_ops = self.store.limits().max_txn_ops;
+        let mut revision = None;
+        let mut pages = Vec::new();
         while !ranges.is_empty() {
             let rest = ranges.split_off(max_ops.clamp(1, ranges.len()));
             let txn = self.store.unfenced().txn().then(std::mem::replace(&mut ranges, rest));

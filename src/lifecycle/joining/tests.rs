@@ -29,7 +29,8 @@ fn leader(autopilot: bool, seeds: Vec<String>) -> NodeCore {
     let config = Config::new(&name, "data").autopilot(autopilot).segment_bytes(64 << 10);
     let config = config.vfs(Arc::new(MemoryDisk::new()));
     let settings = ReplicaSettings { name, seeds, autopilot: false, ..test_settings() };
-    let (seed, now) = (SecretSeed(1), Instant::default());
+    let seed = SecretSeed(1);
+    let now = Instant::default();
     driver::create(&config, &MemberPlan::founder(&settings, &address, seed, 7)).unwrap();
     let mut core = driver::open(&config, now, MachineLimits::default(), read_in_turn, seed)
         .unwrap()
@@ -100,7 +101,8 @@ fn a_node_takes_an_invitation_only_after_it_has_answered_at_the_address() {
     let sender = NodeReport { token, is_empty: true, ..NodeReport::default() };
     let request = Probe { sender: sender.clone(), join, ..Probe::default() };
     let answer_with = |leader: &mut NodeCore, nonce| {
-        let (target, sender) = (from.address.clone(), sender.clone());
+        let target = from.address.clone();
+        let sender = sender.clone();
         let answer = SearchMessage::Answer(Answer { nonce, target, sender, ..Answer::default() });
         let mut handler = SearchHandler::new(leader);
         let mut deliver = |it| handler.handle(SearchInput::Message(from.clone(), Box::new(it)));

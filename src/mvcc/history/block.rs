@@ -62,7 +62,8 @@ impl BlockTotals {
 
 impl HistoryBlock {
     pub(super) fn with_capacity(records: usize) -> Self {
-        let (positions, slots) = (Vec::with_capacity(records), Vec::with_capacity(records));
+        let positions = Vec::with_capacity(records);
+        let slots = Vec::with_capacity(records);
         Self { positions, slots, ..Self::default() }
     }
 
@@ -109,7 +110,8 @@ impl HistoryBlock {
     ///
     /// That is exact for a new block with one record in each revision.
     fn estimate_slot(&self, packed: u64) -> usize {
-        let (distance, span) = (packed.min(self.last) >> 32, (self.last >> 32).max(1));
+        let distance = packed.min(self.last) >> 32;
+        let span = (self.last >> 32).max(1);
         let slot = distance * self.slots.len().saturating_sub(1) as u64 / span;
         usize::try_from(slot).expect("the estimate is less than the number of slots")
     }
@@ -125,7 +127,8 @@ impl HistoryBlock {
         let Some(first) = self.pack(first) else {
             return if first.0.get() < self.base { 0 } else { self.slots.len() };
         };
-        let (estimate, len) = (self.estimate_slot(first), self.positions.len());
+        let estimate = self.estimate_slot(first);
+        let len = self.positions.len();
         let is_before = |packed: &u64| *packed < first;
         let span = match self.positions.get(estimate).map(|found| found.cmp(&first)) {
             None | Some(Ordering::Equal) => return estimate,

@@ -5,7 +5,8 @@ use crate::ids::{LeaseId, Revision};
 use crate::mvcc::record::RecordFields;
 
 fn record(main: u64) -> Record {
-    let (create, lease) = (Revision::new(main), LeaseId::new(0));
+    let create = Revision::new(main);
+    let lease = LeaseId::new(0);
     let fields =
         RecordFields { key: b"k", value: b"v", position: (create, 0), create, version: 1, lease };
     Record::build(&mut RecordPages::default(), &fields)
@@ -17,7 +18,8 @@ fn a_block_is_repacked_in_small_steps() {
     let mut history = MvccHistory::default();
     (2..2 + BLOCK_RECORDS as u64).map(record).for_each(|record| history.push(record));
     let before: Vec<Record> = history.iter_from(Position::default()).cloned().collect();
-    let (block_id, mut moved) = (before[0].position(), Vec::new());
+    let block_id = before[0].position();
+    let mut moved = Vec::new();
     let mut pages = RecordPages::default();
     let mut next = Some(Position::default());
     while let Some(from) = next {
@@ -37,7 +39,8 @@ fn a_block_is_repacked_in_small_steps() {
 
 #[test]
 fn a_part_of_a_pinned_history_pins_only_its_own_blocks() {
-    let (mut history, len) = (MvccHistory::default(), BLOCK_RECORDS as u64);
+    let mut history = MvccHistory::default();
+    let len = BLOCK_RECORDS as u64;
     (0..5 * len).map(|main| record(main + 2)).for_each(|record| history.push(record));
     let range = (Revision::new(len + 9), 0)..(Revision::new(3 * len + 2), 0);
     let _part = history.pin(Revision::new(5 * len + 1)).part(&range);
@@ -51,7 +54,8 @@ fn a_block_finds_each_position_however_the_revisions_are_spread() {
     let spreads: [fn(u64) -> u64; 4] =
         [|n| n, |n| n * n * n, |n| 27_000_000 - (300 - n).pow(3), |n| n + n / 150 * 9_000];
     for spread in spreads {
-        let (mut block, mains) = (HistoryBlock::default(), Vec::from_iter((2..300).map(spread)));
+        let mut block = HistoryBlock::default();
+        let mains = Vec::from_iter((2..300).map(spread));
         mains.iter().for_each(|main| block.push((Revision::new(*main), 0), record(*main)));
         for main in mains.iter().flat_map(|main| [main - 1, *main, main + 1]) {
             let slot = |sub| block.slot_from((Revision::new(main), sub));
@@ -65,7 +69,8 @@ fn a_block_finds_each_position_however_the_revisions_are_spread() {
 #[test]
 fn holes_and_distant_revisions_change_no_result() {
     let mains = (2..3_000).chain((1 << 40)..(1 << 40) + 1_500);
-    let (mut history, mut records) = (MvccHistory::default(), Vec::from_iter(mains.map(record)));
+    let mut history = MvccHistory::default();
+    let mut records = Vec::from_iter(mains.map(record));
     records.iter().for_each(|record| history.push(record.clone()));
     for modulus in [7, 2, 3, 5, 1] {
         for removed in records.extract_if(.., |it| it.main().get().is_multiple_of(modulus)) {
@@ -75,7 +80,8 @@ fn holes_and_distant_revisions_change_no_result() {
         }
         for last in [1, 1_500, 1 << 39, (1 << 40) + 1_400].map(Revision::new) {
             let expected = || records.iter().filter(|it| it.main() <= last);
-            let (pinned, from) = (history.pin(last), (Revision::new(700), 0));
+            let pinned = history.pin(last);
+            let from = (Revision::new(700), 0);
             assert!(pinned.positions().eq(expected().map(Record::position)));
             let later = || expected().filter(|it| it.position() >= from);
             let part = pinned.part(&(from..END));

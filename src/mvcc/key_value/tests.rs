@@ -5,7 +5,8 @@ use crate::mvcc::record::{RecordFields, RecordPages};
 
 fn key_value(main: u64) -> KeyValue {
     let position = (Revision::new(main), 7);
-    let (create, lease) = (Revision::new(2), LeaseId::new(9));
+    let create = Revision::new(2);
+    let lease = LeaseId::new(9);
     let fields = RecordFields { key: b"key", value: b"value", position, create, version: 3, lease };
     KeyValue::new(Record::build(&mut RecordPages::default(), &fields))
 }

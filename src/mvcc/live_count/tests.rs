@@ -7,7 +7,8 @@ use super::*;
 #[expect(clippy::disallowed_methods, reason = "the test needs a reader on another thread")]
 fn a_count_never_includes_newer_changes() {
     const LAST: u64 = 400_000;
-    let (count, published) = (LiveCount::default(), AtomicU64::new(0));
+    let count = LiveCount::default();
+    let published = AtomicU64::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for main in 1..=LAST {
@@ -18,7 +19,8 @@ fn a_count_never_includes_newer_changes() {
                 published.store(main, Release);
             }
         });
-        let (mut at, mut counts) = (0, 0);
+        let mut at = 0;
+        let mut counts = 0;
         while at < LAST {
             at = published.load(Acquire);
             while let Some(live) = count.live_at(Revision::new(at)) {

@@ -10,7 +10,9 @@ use crate::test_effort::proptest_cases;
 
 fn record(main: u64) -> Record {
     let position = (Revision::new(main), 0);
-    let (create, version, lease) = (position.0, 1, LeaseId::new(0));
+    let create = position.0;
+    let version = 1;
+    let lease = LeaseId::new(0);
     Record::build(
         &mut RecordPages::default(),
         &RecordFields { key: b"k", value: b"", position, create, version, lease },
@@ -53,7 +55,8 @@ proptest! {
     fn older_versions_behave_like_queues(
         steps in prop::collection::vec(step(), 1..200),
     ) {
-        let (mut older, mut model) = (OlderVersions::default(), vec![Vec::new(); LEAF_SLOTS]);
+        let mut older = OlderVersions::default();
+        let mut model = vec![Vec::new(); LEAF_SLOTS];
         let main = |record: &Record| record.main().get();
         for (step, now) in steps.into_iter().zip((100..).step_by(100)) {
             match step {
@@ -64,7 +67,8 @@ proptest! {
                     }
                 }
                 Step::Drain(slot, count) => {
-                    let (count, mut taken) = (count.min(model[slot].len()), Vec::new());
+                    let count = count.min(model[slot].len());
+                    let mut taken = Vec::new();
                     older.drain_front(slot, count, &mut taken);
                     let expected: Vec<_> = model[slot].drain(..count).collect();
                     prop_assert_eq!(taken.iter().map(main).collect::<Vec<_>>(), expected);

@@ -49,7 +49,8 @@ proptest! {
 
     #[test]
     fn a_set_matches_the_reference_model(ranges in ranges(), others in ranges(), asked in range()) {
-        let (set, model) = (set_of(&ranges), model_of(&ranges));
+        let set = set_of(&ranges);
+        let model = model_of(&ranges);
         prop_assert_eq!(&keys_where(|key| set.contains(key)), &model);
         prop_assert_eq!(set.is_all(), model.len() == all_keys().len());
         prop_assert_eq!(&set_of(ranges.iter().rev()), &set, "a set has one representation");
@@ -59,7 +60,8 @@ proptest! {
         let has_start = model.contains(asked.start().max(MIN_KEY));
         prop_assert_eq!(set.covers(&asked), has_start && wanted.is_subset(&model));
 
-        let (other_keys, mut lookups) = (model_of(&others), 0);
+        let other_keys = model_of(&others);
+        let mut lookups = 0;
         prop_assert_eq!(set.contains_all(&other_keys, &mut lookups), other_keys.is_subset(&model));
         prop_assert!(lookups <= other_keys.len().min(set.intervals.len() + 1));
 

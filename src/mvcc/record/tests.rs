@@ -7,7 +7,8 @@ use crate::test_effort::proptest_cases;
 
 fn record(create: u64, main: u64, version: u64) -> Record {
     let position = (Revision::new(main), 7);
-    let (create, lease) = (Revision::new(create), LeaseId::new(9));
+    let create = Revision::new(create);
+    let lease = LeaseId::new(9);
     let fields = RecordFields { key: b"key", value: b"value", position, create, version, lease };
     Record::build(&mut RecordPages::default(), &fields)
 }
@@ -50,7 +51,8 @@ fn inconsistent_bytes_are_rejected() {
 #[test]
 fn a_first_version_has_a_header_of_ten_bytes() {
     assert_eq!(size_of::<Record>(), 16, "a record handle takes two words");
-    let (position, lease) = ((Revision::new(1 << 50), 0), LeaseId::new(0));
+    let position = (Revision::new(1 << 50), 0);
+    let lease = LeaseId::new(0);
     let create = position.0;
     let fields = RecordFields { key: b"k", value: b"v", position, create, version: 1, lease };
     let record = Record::build(&mut RecordPages::default(), &fields);
@@ -69,7 +71,8 @@ proptest! {
         value in prop::collection::vec(any::<u8>(), 0..9),
     ) {
         let (main, create) = (Revision::new(main), Revision::new(main - age % (main - 1)));
-        let (position, lease) = ((main, sub), LeaseId::new(lease));
+        let position = (main, sub);
+        let lease = LeaseId::new(lease);
         let fields =
             RecordFields { key: &key, value: &value, position, create, version, lease };
         let record = Record::build(&mut RecordPages::default(), &fields);
@@ -85,14 +88,17 @@ proptest! {
 
 #[test]
 fn records_share_pages() {
-    let (position, lease) = ((Revision::new(5), 0), LeaseId::new(0));
+    let position = (Revision::new(5), 0);
+    let lease = LeaseId::new(0);
     // Small and large records, enough of them to fill several pages.
     let lengths = (0..300).map(|nth| if nth % 50 == 7 { LARGE_BYTES } else { nth * 5 });
     let mut pages = RecordPages::default();
     let records: Vec<_> = lengths
         .map(|len| {
-            let (key, value) = (len.to_string(), vec![b'v'; len]);
-            let (key, value) = (key.as_bytes(), value.as_slice());
+            let key = len.to_string();
+            let value = vec![b'v'; len];
+            let key = key.as_bytes();
+            let value = value.as_slice();
             let fields =
                 RecordFields { key, value, position, create: position.0, version: 1, lease };
             (Record::build(&mut pages, &fields), value.to_vec())
@@ -113,7 +119,8 @@ fn records_share_pages() {
 #[test]
 fn copies_fit_into_few_pages() {
     let record = |len: usize| {
-        let (position, lease) = ((Revision::new(5), 0), LeaseId::new(0));
+        let position = (Revision::new(5), 0);
+        let lease = LeaseId::new(0);
         let fields = RecordFields {
             key: b"key",
             value: &vec![b'v'; len],

@@ -15,7 +15,8 @@ fn sizes_of_the_history_are_known_by_revision() {
     assert!(sizes.samples.len() < 2_000, "{} samples", sizes.samples.len());
     let total = totals[100_000];
     for revision in (0..=100_000).step_by(997) {
-        let (exact, at) = (total - totals[revision], Revision::new(revision as u64));
+        let exact = total - totals[revision];
+        let at = Revision::new(revision as u64);
         let found = sizes.after(at);
         assert!((exact..=exact + total / 100).contains(&found), "{found} instead of {exact}");
         let oldest = usize::try_from(sizes.oldest_within(exact).get()).unwrap();

@@ -94,7 +94,8 @@ impl MvccRead {
         ];
         let sort = sorts[next_option(5) as usize];
         let order = [Order::Ascending, Order::Descending][next_option(2) as usize];
-        let (keys_only, count_only) = (next_option(2) == 1, next_option(4) == 1);
+        let keys_only = next_option(2) == 1;
+        let count_only = next_option(4) == 1;
         let mut bound = || Revision::new(current.get() * u64::from(next_option(3)) / 3);
         let mod_revision = RevisionBounds { min: bound(), max: bound() };
         let create_revision = RevisionBounds { min: bound(), max: bound() };
@@ -125,7 +126,8 @@ fn sort_value(sort: SortBy, kv: &KeyValue) -> (u64, Vec<u8>) {
 }
 
 fn within(bounds: RevisionBounds, revision: Revision) -> bool {
-    let (min, max) = (bounds.min.get(), bounds.max.get());
+    let min = bounds.min.get();
+    let max = bounds.max.get();
     (min == 0 || revision.get() >= min) && (max == 0 || revision.get() <= max)
 }
 
@@ -237,7 +239,9 @@ pub struct MvccHarness {
 impl MvccHarness {
     pub fn new() -> Self {
         let mvcc = Mvcc::new();
-        let (model, pins, reads) = (MvccModel::default(), Vec::new(), VecDeque::new());
+        let model = MvccModel::default();
+        let pins = Vec::new();
+        let reads = VecDeque::new();
         Self { reader: mvcc.reader(), mvcc, model, pins, reads }
     }
 
@@ -280,7 +284,8 @@ impl MvccHarness {
                     stored.iter().map(|bytes| Ok(Record::from_bytes(&mut pages, bytes).unwrap()));
                 let restored = Mvcc::restore(pinned.compacted(), pinned.revision(), records);
                 let old = self.mvcc.replace(restored.unwrap());
-                let (stats, before) = (self.mvcc.stats(), old.stats());
+                let stats = self.mvcc.stats();
+                let before = old.stats();
                 assert_eq!((stats.keys, stats.versions), (before.keys, pinned.len()), "DM-18");
                 // Long reads before the compacted revision now fail: their records are gone.
                 let compacted = self.mvcc.compacted().unwrap_or_default();
@@ -328,7 +333,8 @@ impl MvccHarness {
 
     /// Compares the data of state snapshots and hashes, and the results of long reads (`HSH-3`).
     pub fn compare_history(&self, size: usize) {
-        let (pinned, history) = (self.mvcc.pin_history(), self.model.history());
+        let pinned = self.mvcc.pin_history();
+        let history = self.model.history();
         assert_same(pinned.records(), &history);
         assert_eq!(pinned.len(), history.len());
         for (pin, wanted) in &self.reads {

@@ -102,7 +102,8 @@ impl MvccScriptRunner {
         let words: Vec<&str> = std::iter::from_fn(|| args.next_pos()).collect();
         args.reject_next()?;
         let range = key_range(&words)?;
-        let (mut out, mut after) = (String::new(), None);
+        let mut out = String::new();
+        let mut after = None;
         loop {
             let kvs = pin.chunk(&range, after.as_deref(), size)?;
             let keys: Vec<_> = kvs.iter().map(|kv| kv.key().escape_ascii().to_string()).collect();
@@ -149,7 +150,8 @@ impl MvccScriptRunner {
     }
 
     fn restore(&mut self) -> MvccScriptResult {
-        let (before, stats) = (self.mvcc.pin_history(), self.mvcc.stats());
+        let before = self.mvcc.pin_history();
+        let stats = self.mvcc.stats();
         let stored: Vec<_> = before.records().map(|record| record.as_bytes().to_vec()).collect();
         let mut pages = RecordPages::default();
         let records = stored.iter().map(|bytes| Ok(Record::from_bytes(&mut pages, bytes).unwrap()));

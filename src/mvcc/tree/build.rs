@@ -20,7 +20,8 @@ impl KeyTree {
     /// Builds a tree from keys in ascending order.
     pub(in crate::mvcc) fn from_sorted(keys: impl Iterator<Item = RestoredKey>) -> Self {
         let mut keys = keys.fuse().peekable();
-        let (mut nodes, mut fence) = (Vec::new(), FenceKey::default());
+        let mut nodes = Vec::new();
+        let mut fence = FenceKey::default();
         while keys.peek().is_some() {
             let (node, next_fence) = InnerNode::from_sorted(fence, &mut keys);
             nodes.push(node);
@@ -43,8 +44,10 @@ impl InnerNode {
     where
         I: Iterator<Item = RestoredKey>,
     {
-        let (mut fences, mut next_fence) = (Vec::new(), fence);
-        let (mut counts, mut leaves) = (Vec::new(), Vec::with_capacity(BUILT_CHILDREN));
+        let mut fences = Vec::new();
+        let mut next_fence = fence;
+        let mut counts = Vec::new();
+        let mut leaves = Vec::with_capacity(BUILT_CHILDREN);
         while leaves.len() < BUILT_CHILDREN && keys.peek().is_some() {
             let own: Vec<RestoredKey> = keys.by_ref().take(BUILT_KEYS).collect();
             let last = own[own.len() - 1].newest().key();

@@ -33,10 +33,12 @@ fn key(number: u32) -> Vec<u8> {
 }
 
 fn record(number: u32, main: u64, value: Option<u64>) -> Record {
-    let (key, position) = (key(number), (Revision::new(main), number));
+    let key = key(number);
+    let position = (Revision::new(main), number);
     let pages = &mut RecordPages::default();
     let Some(create) = value else { return Record::tombstone(pages, &key, position) };
-    let (create, lease) = (Revision::new(create), LeaseId::new(0));
+    let create = Revision::new(create);
+    let lease = LeaseId::new(0);
     Record::build(
         pages,
         &RecordFields { key: &key, value: b"", position, create, version: 1, lease },
@@ -75,7 +77,8 @@ fn count_walk(index: &KeyIndex, range: &KeyRange, at: u64) -> WalkCounter {
 
 /// Returns the live keys of a range at revision `at`, in the given order.
 fn keys(index: &KeyIndex, range: &KeyRange, order: Order, at: u64) -> Vec<Vec<u8>> {
-    let (mut keys, span) = (Vec::new(), WalkRange::ordered(range, order));
+    let mut keys = Vec::new();
+    let span = WalkRange::ordered(range, order);
     let walked = index.walk(&span, Revision::new(at), &mut |leaf: &Leaf, slots: Range<usize>| {
         let from = keys.len();
         let live = leaf.live_records(slots, Revision::new(at));
@@ -214,7 +217,8 @@ fn filled() -> Mvcc {
 #[test]
 fn a_count_does_not_visit_every_leaf() {
     let mut mvcc = filled();
-    let (all, part) = (KeyRange::all(), range(KEYS / 10, KEYS - KEYS / 10));
+    let all = KeyRange::all();
+    let part = range(KEYS / 10, KEYS - KEYS / 10);
     let at = mvcc.revision().get();
     assert!(mvcc.index.verify() > 2 * INNER_CHILDREN, "there are inner nodes below the root");
     for _ in 0..2 {
@@ -231,7 +235,8 @@ fn a_count_does_not_visit_every_leaf() {
     mvcc.begin().delete(&KeyRange::key(key(5_000)));
     mvcc.begin().put(b"/registry/new", b"", LeaseId::new(0));
     // The count visits the two changed leaves, and the first leaf, which starts before the range.
-    let (then, now) = (count_walk(&mvcc.index, &all, at), mvcc.revision().get());
+    let then = count_walk(&mvcc.index, &all, at);
+    let now = mvcc.revision().get();
     assert!(then.leaves <= 3 && then.live == 12_000);
     let now = count_walk(&mvcc.index, &all, now);
     assert!(now.leaves <= 1 && now.live == 12_000);
@@ -343,11 +348,15 @@ fn every_concurrent_count_is_of_one_revision() {
         wanted.push((all, some));
     }
     let mut mvcc = Mvcc::new();
-    let (stop, start) = (AtomicBool::new(false), Barrier::new(3));
+    let stop = AtomicBool::new(false);
+    let start = Barrier::new(3);
     std::thread::scope(|scope| {
         for thread in 0..2 {
-            let (reader, stop, start) = (mvcc.reader(), &stop, &start);
-            let (wanted, part) = (&wanted, &part);
+            let reader = mvcc.reader();
+            let stop = &stop;
+            let start = &start;
+            let wanted = &wanted;
+            let part = &part;
             scope.spawn(move || {
                 start.wait();
                 let mut reads = thread;
@@ -419,7 +428,8 @@ fn leaves_are_mostly_full() {
     // 7,919 and the number of keys have no common factor, so this visits each key once.
     let mixed = (0..KEYS).map(|nth| nth * 7_919 % KEYS).collect();
     for (name, numbers, percent) in [("ascending", ascending, 90), ("mixed", mixed, 75)] {
-        let (index, numbers): (_, Vec<u32>) = (KeyIndex::default(), numbers);
+        let index = KeyIndex::default();
+        let numbers: Vec<u32> = numbers;
         for number in numbers {
             index.insert(&record(number, 2, Some(2)));
         }

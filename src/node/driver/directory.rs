@@ -62,7 +62,8 @@ pub(super) fn create_member(
             ),
         }),
     };
-    let (cluster, history) = (plan.genesis.cluster, dirs.snapshots.history());
+    let cluster = plan.genesis.cluster;
+    let history = dirs.snapshots.history();
     let mut recovery =
         StateRecovery::new(cluster, MachineLimits::default(), 0, history, value_budget);
     let opened = dirs.create(bootstrap, &mut recovery)?;
@@ -78,7 +79,8 @@ fn first_sections(
     plan: &MemberPlan,
     state: &StateSnapshot,
 ) -> Vec<Result<Section>> {
-    let (history, revision) = (dirs.snapshots.history(), state.revision());
+    let history = dirs.snapshots.history();
+    let revision = state.revision();
     let files = match &plan.backup {
         Some(path) => storage::read(dirs.snapshots.vfs(), path)
             .and_then(|(_, sections)| decode_sections(sections))
@@ -95,7 +97,8 @@ pub fn read_backup(
 ) -> Result<(SnapshotHeader, SnapshotFileId, StateMachine)> {
     let (head, mut sections) = storage::read(vfs, path)?;
     let machine = StateMachine::restore_stubs(sections.by_ref(), &head.metadata)?;
-    let (digest, metadata) = (sections.verify()?, &head.metadata);
+    let digest = sections.verify()?;
+    let metadata = &head.metadata;
     let file = SnapshotFileId {
         index: metadata.index,
         term: metadata.term,

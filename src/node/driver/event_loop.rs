@@ -182,7 +182,8 @@ impl Driver {
 
     /// Returns the next request for the core. A write may have to wait for its turn.
     fn next_request(&mut self, now: Instant) -> Option<PendingRequest> {
-        let (queue, machine) = (&mut self.write_queue, self.core.machine());
+        let queue = &mut self.write_queue;
+        let machine = self.core.machine();
         let mut arrived = std::iter::from_fn(|| self.batch.requests.pop_front());
         let admitted = arrived.find_map(|it| queue.admit(it, machine));
         admitted.or_else(|| queue.pop(now, machine))
@@ -300,8 +301,8 @@ impl Driver {
             Request::Read | Request::Probe => Input::Read { request_id, deadline },
             Request::ListMembers => Input::Inspect { request_id },
             Request::Values { missing, .. } => {
-                let (files, stubs) =
-                    (Arc::clone(&missing.files), std::mem::take(&mut missing.stubs));
+                let files = Arc::clone(&missing.files);
+                let stubs = std::mem::take(&mut missing.stubs);
                 Input::Values { request_id, missing: MissingValues { files, stubs }, deadline }
             }
             Request::EndSessions => Input::EndSessions { request_id },

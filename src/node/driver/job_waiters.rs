@@ -55,7 +55,8 @@ impl JobWaiters {
         let mut woken = Vec::new();
         for (name, arrivals) in jobs.take_arrivals() {
             let Some(queue) = self.queues.get_mut(&name) else { continue };
-            let (before, count) = (queue.waiters.len(), arrivals.min(jobs.ready_count(&name)));
+            let before = queue.waiters.len();
+            let count = arrivals.min(jobs.ready_count(&name));
             let next = std::iter::from_fn(|| queue.waiters.pop_front());
             woken.extend(next.filter(|waiter| !waiter.is_closed()).take(count));
             self.bytes -= (before - queue.waiters.len()) * (WAITER_BYTES + name.len());

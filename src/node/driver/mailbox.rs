@@ -337,7 +337,8 @@ impl Mailbox {
     /// Appends the size and the limit of each queue.
     #[cfg(any(test, feature = "internals"))]
     pub fn sizes(&self, out: &mut Vec<BoundedSize>) {
-        let (max_requests, max_request_bytes) = (self.max_requests(), self.max_bytes());
+        let max_requests = self.max_requests();
+        let max_request_bytes = self.max_bytes();
         let max_envelope_bytes = self.limits.max_envelope_bytes;
         let pending = self.pending.load(Ordering::Relaxed);
         out.push(BoundedSize {

@@ -61,7 +61,8 @@ pub fn open(
     seed: SecretSeed,
 ) -> Result<OpenedMember> {
     let machine_limits = MachineLimits { formats: config.formats, ..machine_limits };
-    let (dirs, settings) = (lock(config)?, replica_settings(config, machine_limits));
+    let dirs = lock(config)?;
+    let settings = replica_settings(config, machine_limits);
     let address = config.address.as_ref().unwrap_or(&config.name);
     let has_seeds = config.seeds.iter().any(|seed| seed != address);
     let founds_alone =
@@ -72,7 +73,8 @@ pub fn open(
     }
     let cluster = check_identity(config, &dirs)?;
     let max_newest_bytes = config.snapshot_log_bytes / NEWEST_LOG_DIVISOR;
-    let (history, budget) = (dirs.snapshots.history(), config.value_memory_bytes);
+    let history = dirs.snapshots.history();
+    let budget = config.value_memory_bytes;
     let mut recovery =
         StateRecovery::new(cluster, machine_limits, max_newest_bytes, history, budget);
     let (mut storage, cause) = match dirs.open(&config.name, &mut recovery, read_ahead) {
@@ -95,14 +97,16 @@ pub fn open(
         Some(storage) => recovered_member(seed, recovery, storage)?,
         None => (seed.identity(0), empty(), None),
     };
-    let (has_healed, damages) = (dirs.has_healed()?, dirs.snapshots.broken_count());
+    let has_healed = dirs.has_healed()?;
+    let damages = dirs.snapshots.broken_count();
     let directory = DirectoryState { cause, has_healed, damages };
     let recovered = RecoveredNode { identity, cluster, machine, log, directory, seed };
     let core = NodeCore::new(settings, recovered, now)?;
     report_open(config, &core, storage.as_ref());
     #[cfg(any(test, feature = "internals"))]
     let was_truncated = storage.as_ref().is_some_and(|storage| storage.truncated.is_some());
-    let (snapshots, lock) = (dirs.snapshots.clone(), Arc::clone(&dirs.lock));
+    let snapshots = dirs.snapshots.clone();
+    let lock = Arc::clone(&dirs.lock);
     let (log, worker) = disk_io(storage.map(|storage| storage.wal), dirs, config);
     Ok(OpenedMember {
         address: *core.address(),
@@ -141,7 +145,9 @@ pub fn create(config: &Config, plan: &MemberPlan) -> Result<()> {
 
 fn found(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
     create_in(dirs, config, plan)?;
-    let (cluster, member, id) = (plan.genesis.cluster, &*config.name, plan.identity.node);
+    let cluster = plan.genesis.cluster;
+    let member = &*config.name;
+    let id = plan.identity.node;
     tracing::info!(%cluster, member, %id, "founded a cluster");
     Ok(())
 }
@@ -191,15 +197,19 @@ fn recovered_member(
 
 fn report_open(config: &Config, core: &NodeCore, storage: Option<&OpenedStorage>) {
     let EnvelopeAddress { cluster, node: id, .. } = *core.address();
-    let (member, dir) = (&*config.name, config.data_dir.display());
+    let member = &*config.name;
+    let dir = config.data_dir.display();
     let Some(storage) = storage else {
         return tracing::info!(%cluster, member, %dir, "opened without data: asks the seeds");
     };
     if let Some(torn) = &storage.truncated {
-        let (path, offset, cause) = (torn.path.display(), torn.offset, torn.cause);
+        let path = torn.path.display();
+        let offset = torn.offset;
+        let cause = torn.cause;
         tracing::info!(%cluster, member, %path, offset, cause, "removed an incomplete log write");
     }
-    let (revision, (applied, _)) = (core.reader().revision(), core.machine().applied());
+    let revision = core.reader().revision();
+    let (applied, _) = core.machine().applied();
     tracing::info!(%cluster, member, %id, %dir, %revision, %applied, "opened the member");
 }
 

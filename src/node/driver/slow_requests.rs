@@ -35,7 +35,8 @@ impl SlowRequests {
     ) {
         self.clock.stage = core.wait_stage();
         for (pending, response) in responses {
-            let (start, received_at) = (pending.admitted, pending.received_at);
+            let start = pending.admitted;
+            let received_at = pending.received_at;
             let times = || self.clock.times(received_at, start.unwrap_or(self.clock.mark()));
             if let Response::Failed(error) = response
                 && error.is_timeout()
@@ -68,7 +69,8 @@ impl SlowRequests {
                 }
                 self.last = Some((now, times));
                 if let Some(call) = self.log.record(now, &mut pending.response) {
-                    let (cluster, member) = (core.address().cluster, core.name().to_owned());
+                    let cluster = core.address().cluster;
+                    let member = core.name().to_owned();
                     log_event(move || call.log(cluster, Some((member, times))));
                 }
             }

@@ -185,7 +185,8 @@ impl SnapshotWorker {
         self.catch_up = None;
         self.dirs.format().raise(snapshot.format());
         let pause = || if should_stop() { Err(Error::closed()) } else { Ok(()) };
-        let (header, head) = (snapshot_head(&snapshot), snapshot.head_sections());
+        let header = snapshot_head(&snapshot);
+        let head = snapshot.head_sections();
         let list = RecordList::new(snapshot.history());
         let saved =
             self.snapshots.history().save(snapshot.into_history(), &pause).and_then(|files| {
@@ -308,7 +309,8 @@ impl SnapshotWorker {
     fn receive_failed(&self, error: &Error, hash: u64) -> Input {
         let mut reason = error.to_string();
         if error.is_disk_full() {
-            let (needed, advice) = (self.received_bytes, self.set_aside_advice());
+            let needed = self.received_bytes;
+            let advice = self.set_aside_advice();
             reason += &format!(": the snapshot needs about {needed} bytes on this disk{advice}");
         }
         Input::SnapshotFailed { received: Some(hash), reason }

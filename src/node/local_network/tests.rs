@@ -72,7 +72,8 @@ struct TestNetwork {
 
 impl TestNetwork {
     fn new() -> Self {
-        let (network, (sender, received)) = (LocalNetwork::new(), channel());
+        let network = LocalNetwork::new();
+        let (sender, received) = channel();
         let mut nodes: Vec<Arc<dyn EnvelopeReceiver>> = Vec::new();
         let endpoints = [A, B, C].map(|id| {
             let sender: Sender<String> = sender.clone();
@@ -133,7 +134,8 @@ fn a_message_reaches_the_node_at_its_address_unless_the_link_is_cut() {
 #[test]
 fn a_node_may_send_and_cut_within_deliver() {
     let nodes = TestNetwork::new();
-    let (network, endpoint) = (nodes.network.clone(), Arc::new(nodes.network.endpoint()));
+    let network = nodes.network.clone();
+    let endpoint = Arc::new(nodes.network.endpoint());
     let inside = Arc::clone(&endpoint);
     let _node = start(&endpoint, B, move |from, envelope| {
         inside.send(from, Lane::Urgent, envelope);

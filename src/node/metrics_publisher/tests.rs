@@ -100,10 +100,12 @@ fn a_node_publishes_all_metrics() {
 /// MEM-37.
 #[test]
 fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
-    let (dir, network) = (tempfile::tempdir().unwrap(), LocalNetwork::new());
+    let dir = tempfile::tempdir().unwrap();
+    let network = LocalNetwork::new();
     let config = |name| Config::new(name, dir.path().join(name)).voters(1);
     let shared = NodeShared::open(config("b").seeds(["a"]), Box::new(network.endpoint())).unwrap();
-    let (recorder, mut publisher) = (TextRecorder::default(), MetricsPublisher::new(&shared));
+    let recorder = TextRecorder::default();
+    let mut publisher = MetricsPublisher::new(&shared);
     let mut publish = || {
         metrics::with_local_recorder(&recorder, || publisher.publish());
         recorder.render()
@@ -114,7 +116,8 @@ fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
     let founder = Node::open(config("a").found_if_all_empty(true), network.endpoint());
     let nodes = [founder.wait().unwrap(), Node::start(Arc::clone(&shared)).unwrap()];
     nodes[1].store().put("color", "green").wait_timeout(Duration::from_secs(60)).unwrap();
-    let (text, cluster) = (publish(), nodes[0].status().cluster);
+    let text = publish();
+    let cluster = nodes[0].status().cluster;
     assert_eq!(value(&text, &series(UP, ClusterId::default())), "0");
     assert_eq!(value(&text, &series(UP, cluster)), "1");
     assert_eq!(value(&text, &series("quorate_keys", cluster)), "1");
@@ -132,7 +135,8 @@ fn a_client_counts_in_the_gauge_of_its_state() {
         series.map(|name| value(&recorder.render(), &name).to_owned())
     };
     metrics::with_local_recorder(&recorder, || {
-        let (mut gauge, start) = (ClientGauge::default(), Instant::default());
+        let mut gauge = ClientGauge::default();
+        let start = Instant::default();
         let since = crate::node::clock::NodeClock::start().system_time(start);
         let refused = ConnectionState::Refused { since, reason: String::new() };
         gauge.publish_if_due(start, || ConnectionState::Connected);

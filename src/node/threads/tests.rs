@@ -7,7 +7,8 @@ fn task_chain(
     seen: &Arc<Mutex<Vec<usize>>>,
     depth: usize,
 ) -> DeferredTask {
-    let (tasks, seen) = (Arc::clone(tasks), Arc::clone(seen));
+    let tasks = Arc::clone(tasks);
+    let seen = Arc::clone(seen);
     Box::new(move || {
         seen.lock().push(depth);
         if depth > 0 {
@@ -18,7 +19,8 @@ fn task_chain(
 
 #[test]
 fn tasks_are_not_nested_and_end_with_the_node() {
-    let (tasks, seen) = (Arc::default(), Arc::default());
+    let tasks = Arc::default();
+    let seen = Arc::default();
     DeferredTasks::push(&tasks, task_chain(&tasks, &seen, 2));
     DeferredTasks::push(&tasks, task_chain(&tasks, &seen, 7));
     tasks.run();

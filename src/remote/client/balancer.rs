@@ -54,7 +54,8 @@ pub(super) struct ProbeLink {
 impl ClientBalancer {
     pub(super) fn on_welcome(&mut self, cx: &mut ClientContext) {
         self.end_probe(cx);
-        (self.clients, self.round) = (0, 0);
+        self.clients = 0;
+        self.round = 0;
         self.plan_probe(cx);
     }
 
@@ -125,7 +126,8 @@ impl ClientBalancer {
 impl ProbeLink {
     pub(super) fn new(client: Arc<Client>, number: u64) -> Self {
         // A member welcomes a client without a cluster only after a linearizable read.
-        let (mut stream, (cluster, seen, link)) = (LinkStream::default(), Default::default());
+        let mut stream = LinkStream::default();
+        let (cluster, seen, link) = Default::default();
         let hello = ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen, link };
         stream.send(Lane::Bulk, &hello);
         Self { client, number, stream }

@@ -97,7 +97,8 @@ impl ClientConnection {
     /// Gives up a silent link. Returns the number of a new link if one is due.
     pub(super) fn tick(&mut self, cx: &mut ClientContext) -> Option<u64> {
         if let Some(link) = self.link.as_ref().filter(|link| link.silent_at(cx) <= cx.now) {
-            let (number, span) = (link.number, cx.now.since(link.heard_at));
+            let number = link.number;
+            let span = cx.now.since(link.heard_at);
             let reason = format!("the member has not responded for {span:.1?}");
             self.fail(cx, number, LinkFailure::temporary(reason));
         }
@@ -105,7 +106,8 @@ impl ClientConnection {
         if self.link.is_some() || cx.now < self.open_at {
             return None;
         }
-        (self.last_number, self.attempts) = (self.last_number + 1, self.attempts.saturating_add(1));
+        self.last_number = self.last_number + 1;
+        self.attempts = self.attempts.saturating_add(1);
         self.link = Some(CurrentLink {
             number: self.last_number,
             has_greeted: false,
@@ -130,14 +132,16 @@ impl ClientConnection {
         let Some(link) = self.link.take_if(|link| link.number == number) else { return };
         cx.wakeups.wakers.extend(link.waker);
         if cx.route.take().is_some() && self.attempts == 0 {
-            let (id, reason) = (cx.info.member, failure.reason.clone());
+            let id = cx.info.member;
+            let reason = failure.reason.clone();
             cx.log(move |cluster| {
                 tracing::info!(%cluster, %id, reason, "the client has left its member");
             });
         }
         self.outage.get_or_insert(ClientOutage::new(link.heard_at)).on_failure(cx, &failure);
         cx.obstacle = Some(self.failures.add(failure.reason));
-        (self.open_at, self.position) = (cx.now.after(self.pause(cx)), self.position + 1);
+        self.open_at = cx.now.after(self.pause(cx));
+        self.position = self.position + 1;
     }
 
     /// Like [`fail`](Self::fail), for a link that the transport or the member has ended.
@@ -145,7 +149,8 @@ impl ClientConnection {
     /// A client with tied leases tries a working member once more. That member may have started the
     /// grace, and the next one may be silent.
     pub(super) fn on_broken(&mut self, cx: &mut ClientContext, number: u64, failure: LinkFailure) {
-        let (position, stays) = (self.position, cx.has_tied_leases && self.attempts == 0);
+        let position = self.position;
+        let stays = cx.has_tied_leases && self.attempts == 0;
         self.fail(cx, number, failure);
         if stays {
             self.position = position;
@@ -175,8 +180,10 @@ impl ClientConnection {
 
     pub(super) fn on_welcome(&mut self, cx: &mut ClientContext) {
         let link = self.link.as_mut().expect("the frame has arrived on a link");
-        (link.trusted_at, link.has_leader) = (cx.now, true);
-        (cx.route, cx.obstacle) = (Some(link.number), None);
+        link.trusted_at = cx.now;
+        link.has_leader = true;
+        cx.route = Some(link.number);
+        cx.obstacle = None;
         self.failures.0.clear();
         self.outage.iter_mut().for_each(ClientOutage::on_welcome);
         if self.attempts == 1 {
@@ -196,7 +203,9 @@ impl ClientConnection {
         link.has_leader = has_leader;
         cx.obstacle = (!has_leader).then(|| "the member has no leader".to_owned());
         if is_current {
-            (link.trusted_at, self.confirmed_at, self.attempts) = (cx.now, cx.now, 0);
+            link.trusted_at = cx.now;
+            self.confirmed_at = cx.now;
+            self.attempts = 0;
             self.fast_failover_until = cx.now;
             self.outage.take().into_iter().for_each(|outage| outage.end(cx));
         }
@@ -245,7 +254,8 @@ impl ClientConnection {
 
     pub(super) fn next_ping(&mut self, now: Instant) -> u64 {
         let link = self.link.as_mut().expect("a ping is due only on a link");
-        (link.ping, link.is_ping_answered) = ((link.ping.0 + 1, now), false);
+        link.ping = (link.ping.0 + 1, now);
+        link.is_ping_answered = false;
         link.ping.0
     }
 

@@ -67,7 +67,8 @@ impl WatchSource for Arc<Client> {
     }
 
     fn add_queue(&self) -> (u64, Arc<NotifierQueue>) {
-        let (mut state, queue) = (self.state.lock(), Arc::default());
+        let mut state = self.state.lock();
+        let queue = Arc::default();
         let id = state.cx.next_id();
         state.watchers.queues.insert(id, Arc::clone(&queue));
         (id, queue)
@@ -107,7 +108,8 @@ impl EventCursor for ClientCursor {
     /// The watcher gets a new id, so that no message for its old position concerns it.
     fn skip_to(&mut self, revision: Revision) {
         let id = self.client.update(|state| {
-            let (cx, watchers) = (&mut state.cx, &mut state.watchers);
+            let cx = &mut state.cx;
+            let watchers = &mut state.watchers;
             if !watchers.change(cx, self.id, |watcher| watcher.skip_to(revision)) {
                 return self.id;
             }

@@ -50,7 +50,8 @@ impl ClientLookups {
         deadline: Option<Instant>,
         response: ResponseSender,
     ) {
-        let (id, pending) = (cx.next_id(), PendingLookup { lookup, deadline, response });
+        let id = cx.next_id();
+        let pending = PendingLookup { lookup, deadline, response };
         if let Some(deadline) = deadline {
             cx.add_deadline(deadline);
             self.reads = (self.reads.0 + 1, self.reads.1 + pending.bytes());
@@ -64,7 +65,8 @@ impl ClientLookups {
     }
 
     pub(super) fn on_new_link(&mut self) {
-        (self.sent_bytes, self.cancelled) = (0, Vec::new());
+        self.sent_bytes = 0;
+        self.cancelled = Vec::new();
         for (id, pending) in &self.pending {
             let is_read = pending.deadline.is_some();
             if is_read { &mut self.unsent_reads } else { &mut self.unsent_waits }.insert(*id);

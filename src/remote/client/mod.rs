@@ -152,7 +152,8 @@ impl Client {
 
     pub fn connection_state(&self) -> ConnectionState {
         let state = self.state.lock();
-        let (cx, now) = (&state.cx, self.host.now());
+        let cx = &state.cx;
+        let now = self.host.now();
         // A member that has welcomed the client has an election timeout to be confirmed.
         let is_known = |outage: &&ClientOutage| {
             cx.obstacle.is_some() || now.since(outage.since) >= cx.limits.election_timeout
@@ -272,7 +273,8 @@ impl LinkEnd for ClientLink {
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let mut waker = Some(context.waker().clone());
-        let (number, stream) = (self.number, &mut self.stream);
+        let number = self.number;
+        let stream = &mut self.stream;
         let output = self.client.update(|state| state.poll_output(number, stream, &mut waker));
         output.unwrap_or(Poll::Ready(None))
     }

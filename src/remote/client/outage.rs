@@ -59,7 +59,8 @@ impl ClientOutage {
     }
 
     pub(super) fn on_welcome(&mut self) {
-        (self.surplus, self.refusal) = (0, None);
+        self.surplus = 0;
+        self.refusal = None;
     }
 
     /// Logs the outage once it has lasted for a while.

@@ -146,7 +146,8 @@ impl ClientState {
         let mut submission = submission.take().expect("it was checked");
         submission.start(self.cx.now);
         let Submission { request, timeout, response, .. } = submission;
-        let (deadline, cx) = (self.cx.now.after(timeout), &mut self.cx);
+        let deadline = self.cx.now.after(timeout);
+        let cx = &mut self.cx;
         match request {
             Request::Timer => {
                 if let Err(response) = self.timers.add(deadline, response, MAX_PENDING_REQUESTS) {
@@ -228,7 +229,8 @@ impl ClientState {
     /// Does the work that is due. Returns a link to open, and when to call again.
     pub(super) fn tick(&mut self) -> (Option<NewLink>, Instant) {
         let cx = &mut self.cx;
-        let (number, position) = (self.connection.tick(cx), self.connection.position);
+        let number = self.connection.tick(cx);
+        let position = self.connection.position;
         let link =
             number.map(|number| NewLink { number, position, is_probe: false }).or_else(|| {
                 let number = self.balancer.tick(cx)?;
@@ -322,7 +324,8 @@ impl ClientState {
     }
 
     fn process(&mut self, link: u64, MemberFrame { term, revision, message }: MemberFrame) {
-        let (is_welcomed, cx) = (self.cx.route.is_some(), &mut self.cx);
+        let is_welcomed = self.cx.route.is_some();
+        let cx = &mut self.cx;
         let is_own = |cluster: ClusterId| [cluster, ClusterId::new(0)].contains(&cx.info.cluster);
         match message {
             MemberMessage::Refused(error) => {
@@ -366,7 +369,8 @@ impl ClientState {
             MemberMessage::Page { id, events, next } => self.watchers.on_page(cx, id, events, next),
         }
         // Callers receive their responses after the lock is released, so they see this revision.
-        (self.cx.info.term, self.cx.info.revision) = (term, revision.max(self.cx.info.revision));
+        self.cx.info.term = term;
+        self.cx.info.revision = revision.max(self.cx.info.revision);
     }
 
     /// Ends a link. If the client then counts as refused, this fails all calls and watchers.
@@ -384,7 +388,8 @@ impl ClientState {
         let cx = &mut self.cx;
         let min_ttl = limits.election_timeout.saturating_mul(SESSION_TIMEOUTS);
         cx.limits = Limits { min_session_ttl: limits.min_session_ttl.max(min_ttl), ..limits };
-        (cx.info.cluster, cx.info.member) = (cluster, member);
+        cx.info.cluster = cluster;
+        cx.info.member = member;
         self.upkeep_at = self.upkeep_at.min(cx.now.after(limits.election_timeout / 2));
         self.connection.on_welcome(cx);
         self.balancer.on_welcome(cx);
@@ -454,7 +459,8 @@ impl ClientState {
 
     pub(super) fn take_wakeups(&mut self) -> ClientWakeups {
         self.writes.take_responses(&mut self.cx);
-        let (now, threshold) = (self.cx.now, self.cx.limits.slow_call_threshold);
+        let now = self.cx.now;
+        let threshold = self.cx.limits.slow_call_threshold;
         let senders = self.cx.wakeups.responses.iter_mut().map(|(sender, _)| sender);
         let slow = senders.filter(|sender| SlowCallLog::is_slow(now, threshold, sender));
         if let Some(call) = slow.fold(None, |first, it| first.or(self.slow_calls.record(now, it))) {
@@ -535,8 +541,9 @@ impl AgentContext for ClientContext {
 
     /// Only the sequence is used: a frame has the origin and the watermark of its own time.
     fn origin(&self, sequence: u64, watermark: u64) -> Origin {
-        let (node, incarnation, boot) =
-            (NodeId::default(), Incarnation::default(), BootId::default());
+        let node = NodeId::default();
+        let incarnation = Incarnation::default();
+        let boot = BootId::default();
         Origin { node, incarnation, boot, sequence, watermark }
     }
 

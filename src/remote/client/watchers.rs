@@ -52,7 +52,8 @@ impl ClientWatchers {
         watcher: RemoteWatcher,
         key_bytes: usize,
     ) -> u64 {
-        let (id, bytes) = (cx.next_id(), WAIT_OVERHEAD_BYTES + key_bytes);
+        let id = cx.next_id();
+        let bytes = WAIT_OVERHEAD_BYTES + key_bytes;
         self.progress_interval = shorter(self.progress_interval, watcher.spec().progress_interval);
         self.watchers.insert(id, ClientWatcher { watcher, pull: PullState::Unknown, bytes });
         self.bytes += bytes;
@@ -113,14 +114,16 @@ impl ClientWatchers {
         while let Some(id) = self.to_pull.pop_first() {
             let ClientWatcher { watcher, pull, .. } =
                 self.watchers.get_mut(&id).expect("it was not removed");
-            let (spec, from) = (watcher.spec(), watcher.resume_at());
+            let spec = watcher.spec();
+            let from = watcher.resume_at();
             let frame = match pull {
                 _ if !watcher.wants_page() => continue,
                 PullState::Pulled(_) => continue,
                 PullState::Paused => ClientFrame::Pull { id },
                 PullState::Unknown => {
-                    let (range, filter, include_prev) =
-                        (spec.range.clone(), spec.filter, spec.include_prev);
+                    let range = spec.range.clone();
+                    let filter = spec.filter;
+                    let include_prev = spec.include_prev;
                     ClientFrame::Watch { id, range, from, filter, include_prev }
                 }
             };

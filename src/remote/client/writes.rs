@@ -88,7 +88,8 @@ impl ClientWrites {
         deadline: Instant,
         response: ResponseSender,
     ) {
-        let (id, bytes) = (RequestId(cx.next_id()), request.payload_bytes());
+        let id = RequestId(cx.next_id());
+        let bytes = request.payload_bytes();
         let is_physical = matches!(request, Request::Compact(_));
         self.callers.insert(id, WriteCaller { response, bytes, is_physical });
         self.bytes += bytes;
@@ -154,8 +155,8 @@ impl ClientWrites {
         });
 
         for payload in batch {
-            let (sequence, command) =
-                (encoded_sequence(&payload), payload.slice(COMMAND_HEADER_BYTES..));
+            let sequence = encoded_sequence(&payload);
+            let command = payload.slice(COMMAND_HEADER_BYTES..);
             // This member may have a lower limit than the one at the time of the call.
             if let Err(error) = cx.check_frame_size(command.len()) {
                 self.on_refused(cx, sequence, error);
@@ -164,8 +165,8 @@ impl ClientWrites {
             let write = self.pending.get(sequence).expect("the write is pending");
             let is_physical =
                 matches!(write.owner, WriteOwner::Caller(id) if self.callers[&id].is_physical);
-            let (watermark, timeout) =
-                (self.pending.oldest_sequence(), write.deadline.since(cx.now));
+            let watermark = self.pending.oldest_sequence();
+            let timeout = write.deadline.since(cx.now);
             let origin = origin.unwrap_or_default();
             let lane = if is_renewal(write) { Lane::Urgent } else { Lane::Bulk };
             let write = RelayedWrite { origin, sequence, watermark, timeout, is_physical, command };

@@ -42,7 +42,8 @@ impl ServedClient {
     ) -> Result<MemberMessage> {
         self.store.check_open()?;
         self.server.backend.check_readable()?;
-        let (before, limits) = (self.store.info(), self.store.limits());
+        let before = self.store.info();
+        let limits = self.store.limits();
         // The read also keeps a new client from choosing a cluster that may never open.
         if before.cluster != cluster || before.revision < seen {
             self.store.submit::<()>(Request::Probe, limits.election_timeout).await?;
@@ -60,7 +61,8 @@ impl ServedClient {
         }
         let format = link_format(info.format, limits.formats, formats)?;
         self.presence.lock().report_connection();
-        let (BackendInfo { cluster, member, .. }, links) = (info, &self.server.links);
+        let BackendInfo { cluster, member, .. } = info;
+        let links = &self.server.links;
         let clients = links.load(Ordering::Relaxed);
         Ok(MemberMessage::Welcome { format, cluster, member, limits, clients })
     }
@@ -90,7 +92,8 @@ pub(super) struct RefusedLink {
 
 impl RefusedLink {
     pub(super) fn new(error: Error) -> Self {
-        let (mut stream, (term, revision)) = (LinkStream::default(), Default::default());
+        let mut stream = LinkStream::default();
+        let (term, revision) = Default::default();
         let message = MemberMessage::Refused(error);
         stream.send(Lane::Bulk, &MemberFrame { term, revision, message });
         Self {

@@ -187,7 +187,8 @@ impl MemberLink {
         if lane == Lane::Urgent && !Command::is_renewal_without_header(&write.command) {
             return Err(Malformed { what: "urgent write" });
         }
-        let (client, sequence) = (Arc::clone(&self.client), write.sequence);
+        let client = Arc::clone(&self.client);
+        let sequence = write.sequence;
         self.spawn(lane, bytes, async move {
             MemberMessage::Written { sequence, response: applied(client.relay(write).await) }
         });
@@ -246,8 +247,8 @@ impl MemberLink {
         let lookup: Option<Lookup> = lookup.map(decode).transpose()?;
         let waits = lookup.as_ref().is_some_and(Lookup::waits);
         // The request outlives a link that ends. A client with a later deadline repeats it.
-        let (client, timeout) =
-            (Arc::clone(&self.client), timeout.min(self.limits.request_timeout));
+        let client = Arc::clone(&self.client);
+        let timeout = timeout.min(self.limits.request_timeout);
         let task = async move {
             let result = match lookup {
                 Some(lookup) => client.look_up(lookup, timeout).await,
@@ -350,18 +351,21 @@ impl MemberLink {
 
     /// Answers a ping, or shows a client that its large frame is arriving.
     fn pong(&mut self) {
-        let (server, timeout) = (&self.client.server, self.limits.election_timeout);
+        let server = &self.client.server;
+        let timeout = self.limits.election_timeout;
         let now = server.store.now();
         let is_arriving =
             self.stream.unread_bytes() > 0 && now.since(self.ponged_at) >= timeout / 2;
         let Some(number) = self.ping.take().or(is_arriving.then_some(0)) else { return };
-        (self.was_silent, self.ponged_at) = (now.since(self.ponged_at) >= timeout, now);
+        self.was_silent = now.since(self.ponged_at) >= timeout;
+        self.ponged_at = now;
         self.client.presence.lock().report_connection();
         self.confirm_state();
         let watches = server.backend.watches();
         let matched = if self.watchers.bytes() > 0 { watches.catch_up() } else { Revision::new(0) };
         let watched = if self.watchers.are_idle(matched) { matched } else { Revision::new(0) };
-        let (is_current, has_leader) = (self.is_current_within(timeout), watches.has_leader());
+        let is_current = self.is_current_within(timeout);
+        let has_leader = watches.has_leader();
         let clients = server.links.load(Ordering::Relaxed);
         self.send(MemberMessage::Pong { number, is_current, has_leader, watched, clients });
     }
@@ -373,7 +377,8 @@ impl MemberLink {
 
     /// Lets a quorum confirm the state of this member for the next pong, unless it just has.
     fn confirm_state(&self) {
-        let (server, timeout) = (&self.client.server, self.limits.election_timeout);
+        let server = &self.client.server;
+        let timeout = self.limits.election_timeout;
         let now = server.store.now();
         let since = Instant::from_nanos(server.confirming_since.load(Ordering::Relaxed));
         if now.since(since) >= timeout / 4 && !self.is_current_within(timeout / 4) {
@@ -437,7 +442,8 @@ impl LinkEnd for MemberLink {
     }
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        let (has_room, lanes) = (self.stream.has_room(), [Lane::Urgent, Lane::Bulk]);
+        let has_room = self.stream.has_room();
+        let lanes = [Lane::Urgent, Lane::Bulk];
         if let Err(cause) = lanes.into_iter().try_for_each(|lane| self.process_frames(lane)) {
             self.send(MemberMessage::Refused(
                 Error::invalid("the client has sent an invalid frame").because(cause),

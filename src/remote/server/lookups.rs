@@ -67,7 +67,8 @@ impl ServedClient {
             }
             Lookup::Hash(at) => {
                 let hashed = store.hash().at(at.unwrap_or_default()).await?;
-                let (current, value) = (hashed.header.revision, hashed.hash);
+                let current = hashed.header.revision;
+                let value = hashed.hash;
                 Response::Hash(KeyHash {
                     current,
                     value,
@@ -97,7 +98,8 @@ impl ServedClient {
         freshness: Freshness,
         timeout: Duration,
     ) -> Result<TxnCommandResponse> {
-        let (store, limits) = (&self.store, self.store.limits());
+        let store = &self.store;
+        let limits = self.store.limits();
         if !txn.is_read_only() {
             return Err(Error::invalid("the transaction of a lookup is not read-only"));
         }

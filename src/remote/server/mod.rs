@@ -55,7 +55,8 @@ pub(crate) trait AdminAcceptor: Send + Sync {
 
 /// Logs that the client `name` uses its right to administer on the node of `store`.
 pub(crate) fn log_administration(store: &Store, name: &[u8], action: String) {
-    let (cluster, id) = (store.info().cluster, store.info().member);
+    let cluster = store.info().cluster;
+    let id = store.info().member;
     let client = String::from_utf8_lossy(name).into_owned();
     log_event(move || tracing::info!(%cluster, %id, client, action, "an administrator acts"));
 }

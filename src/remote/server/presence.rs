@@ -33,7 +33,8 @@ impl LinkPresence {
     }
 
     pub(super) fn on_hello(&mut self, identity: LinkIdentity) {
-        (self.identity, self.is_unreported) = (identity, identity.process.is_some());
+        self.identity = identity;
+        self.is_unreported = identity.process.is_some();
     }
 
     /// Records that the client requests a lease that is tied to its process.
@@ -50,7 +51,8 @@ impl LinkPresence {
     /// Reports the connection if that is due, or if the last report has failed.
     pub(super) fn report_connection(&mut self) {
         if let Some(result) = self.report.as_mut().and_then(FutureExt::now_or_never) {
-            (self.is_unreported, self.report) = (self.is_unreported || result.is_err(), None);
+            self.is_unreported = self.is_unreported || result.is_err();
+            self.report = None;
         }
         if let Some(process) = self.process().filter(|_| self.is_unreported) {
             let link = self.identity.number;

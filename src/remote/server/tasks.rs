@@ -52,7 +52,8 @@ impl LinkTasks {
         future: impl Future<Output = MemberMessage> + Send + 'static,
     ) {
         self.cancel(id);
-        let (is_queued, ready) = (AtomicBool::new(true), Arc::clone(&self.ready));
+        let is_queued = AtomicBool::new(true);
+        let ready = Arc::clone(&self.ready);
         let waker = Arc::new(LinkTaskWaker { id, is_queued, ready });
         self.tasks.insert(id, LinkTask { future: Box::pin(future), waker, bytes });
         self.bytes += bytes;

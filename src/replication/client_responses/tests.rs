@@ -10,8 +10,11 @@ fn write(origin: u64, sequence: u64, watermark: u64) -> ClientWrite {
 }
 
 fn claimed(value_bytes: usize) -> CommandResponse {
-    let (revision, value, lease) = (Revision::new(2), &vec![7; value_bytes], LeaseId::new(0));
-    let (position, create) = ((revision, 0), revision);
+    let revision = Revision::new(2);
+    let value = &vec![7; value_bytes];
+    let lease = LeaseId::new(0);
+    let position = (revision, 0);
+    let create = revision;
     let fields = RecordFields { key: b"item", value, position, create, version: 1, lease };
     let item = KeyValue::new(Record::build(&mut RecordPages::default(), &fields));
     let job = ClaimedJob { value: item, priority: 0, attempts: 0, has_more: false };
@@ -64,7 +67,8 @@ fn old_responses_expire() {
 
 #[test]
 fn the_oldest_responses_make_room() {
-    let (mut kept, large) = (ClientResponses::default(), claimed(MAX_RESPONSE_BYTES - 100));
+    let mut kept = ClientResponses::default();
+    let large = claimed(MAX_RESPONSE_BYTES - 100);
     (1..=9).for_each(|index| apply(&mut kept, index, write(10 - index, 1, 1), &large));
     apply(&mut kept, 10, write(10, 1, 1), &claimed(MAX_RESPONSE_BYTES));
     assert_eq!(writes(&kept), (1..=7).map(|origin| (origin, 1)).collect::<Vec<_>>());

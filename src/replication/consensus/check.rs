@@ -160,7 +160,8 @@ impl MessageChecker<'_> {
         self.check_sole_leader(m)?;
         let snapshot = m.get_snapshot();
         let metadata = log::snapshot_from_raft(snapshot);
-        let (index, term) = (metadata.index.get(), metadata.term.get());
+        let index = metadata.index.get();
+        let term = metadata.term.get();
         require(snapshot.data.is_empty(), "a snapshot message with inline data")?;
         require((1..COUNTER_LIMIT).contains(&index), "a snapshot index out of bounds")?;
         require((1..=m.term).contains(&term), "a snapshot term of 0 or above that of the leader")?;

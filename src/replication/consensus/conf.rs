@@ -49,7 +49,8 @@ const MALFORMED: Malformed = Malformed { what: "configuration change" };
 
 fn decode_step(bytes: Bytes) -> Result<ConfChangeSingle, Malformed> {
     let mut reader = ByteReader::new(bytes);
-    let (mut kind, mut step) = (0, ConfChangeSingle::default());
+    let mut kind = 0;
+    let mut step = ConfChangeSingle::default();
     while reader.remaining() > 0 {
         match read_varint(&mut reader)? {
             CHANGE_TYPE => kind = read_varint(&mut reader)?,

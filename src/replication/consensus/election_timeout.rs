@@ -50,7 +50,8 @@ pub(super) fn election_timeout(
 ) -> usize {
     let seed = mix(mix(term) ^ campaigns);
     let rank = |id| (mix(seed ^ id), id);
-    let (mut count, mut position) = (0_u64, 0_u64);
+    let mut count = 0_u64;
+    let mut position = 0_u64;
     for voter in voters {
         count += 1;
         position += u64::from(rank(voter) < rank(id));

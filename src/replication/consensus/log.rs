@@ -142,7 +142,8 @@ impl LogView {
     /// A step frees as many entries as a block has, or `max_bytes`. Returns `None` if the entries
     /// up to `upto` fill no block, and the whole log is not larger than `max_bytes`.
     pub(super) fn first_part(&self, upto: u64, max_bytes: u64) -> Option<u64> {
-        let (base, end) = (self.base.0, self.base.0 + BLOCK_ENTRIES);
+        let base = self.base.0;
+        let end = self.base.0 + BLOCK_ENTRIES;
         if upto <= base || (upto <= end && self.entries.bytes <= max_bytes) {
             return None;
         }

@@ -252,7 +252,8 @@ impl Consensus {
     /// Advances time by one tick.
     pub fn tick(&mut self) {
         let raft = &self.raw_node.raft;
-        let (term, leads) = (raft.term, raft.state == StateRole::Leader);
+        let term = raft.term;
+        let leads = raft.state == StateRole::Leader;
         let has_leader = raft.leader_id != raft::INVALID_ID;
         if !leads && !self.may_campaign() {
             return;
@@ -292,7 +293,8 @@ impl Consensus {
         // Messages from the network contain no member ids. Messages within a process have `to` and
         // `from`.
         if m.to == 0 && m.from == 0 {
-            (m.to, m.from) = (self.id, from.get());
+            m.to = self.id;
+            m.from = from.get();
         }
         if m.from != from.get() {
             return Err(StepError::Invalid("the sender id is not that of the connected peer"));

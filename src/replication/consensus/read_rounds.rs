@@ -57,7 +57,10 @@ impl ReadRounds {
     pub(super) fn parse(&self, context: &[u8]) -> Option<(u64, u64)> {
         let mut reader = ByteReader::new(Bytes::copy_from_slice(context));
         let mut next = || reader.u64("context").ok();
-        let (id, nonce, term, round) = (next()?, next()?, next()?, next()?);
+        let id = next()?;
+        let nonce = next()?;
+        let term = next()?;
+        let round = next()?;
         let is_own = (id, nonce) == (self.id, self.nonce) && context.len() == CONTEXT_BYTES;
         is_own.then_some((term, round))
     }

@@ -40,7 +40,9 @@ impl Consensus {
             self.process_ready()?;
         }
         let log = &self.raw_node.raft.raft_log;
-        let (first, delivered, committed) = (log.store.first(), self.delivered, log.committed);
+        let first = log.store.first();
+        let delivered = self.delivered;
+        let committed = log.committed;
         assert!(first <= delivered + 1, "R10: the log starts at {first}, delivered {delivered}");
         assert!(delivered <= committed, "delivered {delivered}, but committed only {committed}");
         self.report_changes();

@@ -103,7 +103,8 @@ impl Message {
     ///
     /// Pass it to consensus only after the snapshot is verified and ready to be installed.
     pub fn snapshot(term: Term, metadata: &SnapshotMetadata) -> Self {
-        let (msg_type, term) = (MessageType::MsgSnapshot, term.get());
+        let msg_type = MessageType::MsgSnapshot;
+        let term = term.get();
         let mut message = eraftpb::Message { msg_type, term, ..Default::default() };
         message.set_snapshot(log::snapshot_to_raft(metadata));
         Self(message)

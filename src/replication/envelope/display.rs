@@ -23,7 +23,9 @@ impl fmt::Display for EnvelopeBody {
                 write!(f, "stored {stored_bytes}, {stage:?}")
             }
             Self::Piece(piece) => {
-                let (number, count, bytes) = (piece.number, piece.count(), piece.bytes.len());
+                let number = piece.number;
+                let count = piece.count();
+                let bytes = piece.bytes.len();
                 write!(f, "piece {number} of {count}, {bytes} bytes")
             }
             Self::FetchRecords { positions, .. } => write!(f, "fetch {} records", positions.len()),

@@ -11,7 +11,8 @@ const FROM: NodeId = NodeId::new(7);
 
 fn address(cluster: u64, node: u64) -> EnvelopeAddress {
     let incarnation = Incarnation::new(node + 100);
-    let (cluster, node) = (ClusterId::new(cluster), NodeId::new(node));
+    let cluster = ClusterId::new(cluster);
+    let node = NodeId::new(node);
     EnvelopeAddress {
         format: Format::FIRST,
         cluster,

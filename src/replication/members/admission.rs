@@ -73,8 +73,8 @@ impl Admission {
         let Some(confirmed) = &self.confirmed else { return };
         let is_present = |id| id == cx.identity.node || confirmed.contains(&id);
         let voters = cx.peers.view.members.iter().filter(|member| member.is_voter);
-        let (count, present) =
-            (voters.clone().count(), voters.filter(|it| is_present(it.id)).count());
+        let count = voters.clone().count();
+        let present = voters.filter(|it| is_present(it.id)).count();
         // Half and not a majority: two of the four voters of a joint configuration can be a quorum.
         if present > 0 && present * 2 >= count && (present == count || !confirmed.is_empty()) {
             self.admit(consensus);
@@ -119,8 +119,10 @@ impl Admission {
         if self.is_announcing || !self.is_admitted() || cx.role.leader.is_none() {
             return;
         }
-        let (settings, is_closing) = (&cx.settings, cx.is_closing);
-        let (zone, never_votes) = (settings.zone.clone(), !settings.may_vote);
+        let settings = &cx.settings;
+        let is_closing = cx.is_closing;
+        let zone = settings.zone.clone();
+        let never_votes = !settings.may_vote;
         let command = Command::Announce(Box::new(Announcement {
             address: settings.address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),

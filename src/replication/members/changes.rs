@@ -86,7 +86,8 @@ impl ChangeCoordinator {
             }
             _ => Duration::ZERO,
         };
-        (self.is_requesting, self.retry_at) = (false, cx.now.after(self.pause));
+        self.is_requesting = false;
+        self.retry_at = cx.now.after(self.pause);
     }
 
     pub fn end_attempt(&mut self, cx: &mut Context) {
@@ -188,7 +189,9 @@ impl<'a> ChangeHandler<'a> {
         if pending.is_configured || trial.is_some_and(|trial| trial.has_replied) {
             return ChangeAction::Finish;
         }
-        let (own, conf, subject) = (self.cx.identity.node, self.machine.conf(), pending.member);
+        let own = self.cx.identity.node;
+        let conf = self.machine.conf();
+        let subject = pending.member;
         let is_reachable = |id: &NodeId| self.consensus.acknowledged(*id).0 >= pending.requested_at;
         let mut voters = pending.voters(conf);
         let quorum = voters.len() / 2 + 1;
@@ -266,7 +269,8 @@ fn report_request(cx: &Context, change: &MemberChange) {
     let names = |ids: &[NodeId]| Vec::from_iter(ids.iter().map(|id| cx.peers.name(*id))).join(", ");
     match *change {
         MemberChange::MoveVotes { .. } => {
-            let (promoted, demoted) = (names(change.promoted()), names(change.demoted()));
+            let promoted = names(change.promoted());
+            let demoted = names(change.demoted());
             cx.report(move |cluster, member| {
                 tracing::info!(%cluster, member, promoted, demoted, "changing the voters");
             });

@@ -78,7 +78,9 @@ impl LearnerRound {
         // A learner without a snapshot, or with a hanging disk, responds but acknowledges nothing.
         let max_lag = if acknowledged > self.acknowledged { MAX_PROMOTION_LAG } else { 0 };
         if self.target.get().saturating_sub(acknowledged.get()) <= max_lag {
-            (self.target, self.began, self.acknowledged) = (commit, cx.now, acknowledged);
+            self.target = commit;
+            self.began = cx.now;
+            self.acknowledged = acknowledged;
             self.keeps_up_since = self.keeps_up_since.or(is_short.then_some(cx.now));
         }
     }
@@ -98,7 +100,8 @@ impl MemberHealth {
 
     /// Warns if the cluster has another number of voters than the setting of this node.
     pub fn compare_target_voters(&mut self, cx: &Context, members: &Membership) {
-        let (voters, setting) = (members.target_voters(), cx.settings.voters);
+        let voters = members.target_voters();
+        let setting = cx.settings.voters;
         if std::mem::replace(&mut self.compared_voters, voters) != voters
             && ![0, setting].contains(&voters)
             && cx.settings.autopilot
@@ -114,9 +117,11 @@ impl MemberHealth {
 
     /// Returns the policy of this leader, with its current observations.
     fn autopilot<'a>(&self, cx: &Context, members: &'a Membership) -> Autopilot<'a> {
-        let (age, election) = (|at| cx.now.since(at), cx.settings.election);
+        let age = |at| cx.now.since(at);
+        let election = cx.settings.election;
         let observe = |&Member { id, invited_at, .. }: &Member| {
-            let (peer, round) = (cx.peers.by_id.get(&id)?, self.learners.get(&id));
+            let peer = cx.peers.by_id.get(&id)?;
+            let round = self.learners.get(&id);
             let observation = MemberObservation {
                 silence: peer.last_heard.map(age).filter(|age| *age < election),
                 absence: peer.lost_for(cx.settings.tick),
@@ -269,7 +274,8 @@ impl<'a> HealthHandler<'a> {
     }
 
     fn measure_learners(&mut self) {
-        let (learners, commit) = (&self.machine.conf().learners, self.machine.applied().0);
+        let learners = &self.machine.conf().learners;
+        let commit = self.machine.applied().0;
         self.health.learners.retain(|id, _| learners.contains(id));
         for &id in learners {
             let first = || LearnerRound::new(commit, self.cx.now);
@@ -291,7 +297,8 @@ impl<'a> HealthHandler<'a> {
             let is_silent = peer.is_some_and(|it| it.is_lost || it.absence >= cx.settings.election);
             if member.is_standby && member.candidacy.is_willing() && is_silent {
                 let (count, at) = health.failures.get_or_insert_with(member.id, Default::default);
-                (*count, *at) = (count.saturating_add(1), cx.now);
+                *count = count.saturating_add(1);
+                *at = cx.now;
             }
         }
         health.voters = members.iter().filter(|it| !it.learner).map(|it| it.id).collect();
@@ -323,7 +330,8 @@ impl<'a> HealthHandler<'a> {
         if own.is_some_and(|(index, term)| !self.consensus.reaches(index, term)) {
             self.admission.end(ReplicaEnd::Outdated);
         }
-        (self.health.last_report, self.cx.leader_heard_at) = (report, Some(self.cx.now));
+        self.health.last_report = report;
+        self.cx.leader_heard_at = Some(self.cx.now);
     }
 }
 

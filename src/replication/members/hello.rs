@@ -141,7 +141,8 @@ impl<'a> HelloHandler<'a> {
     }
 
     pub fn on_hello(&mut self, envelope: &Envelope, mut hello: Hello) {
-        let (from, incarnation) = (envelope.from, envelope.from_incarnation);
+        let from = envelope.from;
+        let incarnation = envelope.from_incarnation;
         let reply = hello.reply.take();
         let is_reply = reply.is_some();
         let own = (self.cx.identity.node, self.cx.identity.boot);

@@ -51,7 +51,8 @@ pub struct ReportedMembers<'a> {
 
 impl<'a> ReportedMembers<'a> {
     pub fn new(node: &'a NodeState, replica: Option<&Replica>) -> Self {
-        let (cx, members) = (&node.cx, node.machine.members());
+        let cx = &node.cx;
+        let members = node.machine.members();
         let report = replica.map(|it| it.health.report(cx, members, &it.consensus, &node.disk));
         Self { cx, members, report: report.unwrap_or_default() }
     }

@@ -22,7 +22,8 @@ const RESTART_TIMEOUTS: u32 = 3;
 
 /// Returns the request of the leader for the next format, if all members agree to it.
 pub(super) fn due_raise(cx: &Context, machine: &StateMachine) -> Option<Command> {
-    let (members, format) = (machine.members(), machine.format().next());
+    let members = machine.members();
+    let format = machine.format().next();
     let is_running = |member: &Member| {
         member.id == cx.identity.node
             || (cx.is_responding(member.id) && !has_later_boot(cx, member.id, member.boot.count))

@@ -8,7 +8,8 @@ fn at(nanos: u64) -> Instant {
 
 /// Adds a read that expires after 1,000 ns.
 fn push_local(reads: &mut PendingReads, cx: &mut Context, request_id: u64) {
-    let (request_id, deadline) = (RequestId(request_id), at(1_000));
+    let request_id = RequestId(request_id);
+    let deadline = at(1_000);
     reads.push(cx, ReadWaiter::Local { request_id, deadline });
 }
 
@@ -31,7 +32,8 @@ fn apply(reads: &mut PendingReads, cx: &mut Context, index: u64) -> Vec<u64> {
 /// LIN-1: a running round does not serve a read that arrives after its start.
 #[test]
 fn a_late_read_waits_for_the_next_round() {
-    let (mut reads, mut cx) = (PendingReads::default(), context());
+    let mut reads = PendingReads::default();
+    let mut cx = context();
     push_local(&mut reads, &mut cx, 1);
     reads.on_round_started(7, at(0));
     push_local(&mut reads, &mut cx, 2);
@@ -44,7 +46,8 @@ fn a_late_read_waits_for_the_next_round() {
 /// LIN-3: a response to an abandoned request changes nothing, not even the freshness.
 #[test]
 fn a_stale_answer_is_ignored() {
-    let (mut reads, mut cx) = (PendingReads::default(), context());
+    let mut reads = PendingReads::default();
+    let mut cx = context();
     push_local(&mut reads, &mut cx, 1);
     reads.on_round_started(7, at(100));
     reads.requeue_round(&mut cx);
@@ -59,7 +62,8 @@ fn a_stale_answer_is_ignored() {
 
 #[test]
 fn a_read_expires_in_every_state() {
-    let (mut reads, mut cx) = (PendingReads::default(), context());
+    let mut reads = PendingReads::default();
+    let mut cx = context();
     push_local(&mut reads, &mut cx, 1);
     reads.on_round_started(7, at(0));
     confirm(&mut reads, &mut cx, 7);
@@ -79,7 +83,8 @@ fn a_read_expires_in_every_state() {
 /// The state is current as of the first request, but only after the index is applied.
 #[test]
 fn freshness_counts_from_the_first_request() {
-    let (mut reads, mut cx) = (PendingReads::default(), context());
+    let mut reads = PendingReads::default();
+    let mut cx = context();
     push_local(&mut reads, &mut cx, 1);
     reads.on_round_started(7, at(100));
     cx.now = at(100).after(cx.settings.retry_interval());
@@ -96,7 +101,8 @@ fn freshness_counts_from_the_first_request() {
 /// round.
 #[test]
 fn the_freshness_never_decreases() {
-    let (mut reads, mut cx) = (PendingReads::default(), context());
+    let mut reads = PendingReads::default();
+    let mut cx = context();
     for (round, started_at) in [(1, 100), (2, 200)] {
         push_local(&mut reads, &mut cx, round);
         reads.on_round_started(round, at(started_at));
@@ -109,7 +115,8 @@ fn the_freshness_never_decreases() {
 /// A member with a hanging disk confirms rounds of reads that it can never complete.
 #[test]
 fn expired_reads_leave_nothing_behind() {
-    let (mut reads, mut cx) = (PendingReads::default(), context());
+    let mut reads = PendingReads::default();
+    let mut cx = context();
     for round in 1..100 {
         push_local(&mut reads, &mut cx, round);
         reads.on_round_started(round, at(0));
@@ -125,7 +132,8 @@ fn expired_reads_leave_nothing_behind() {
 /// sent a newer request by then, its old request is dropped.
 #[test]
 fn a_member_waits_once_after_a_lost_round() {
-    let (mut reads, mut cx) = (PendingReads::default(), context());
+    let mut reads = PendingReads::default();
+    let mut cx = context();
     for request in 1..10 {
         push_peer(&mut reads, &mut cx, request);
         reads.requeue_round(&mut cx);
@@ -138,7 +146,8 @@ fn a_member_waits_once_after_a_lost_round() {
 
 #[test]
 fn a_repeated_request_gets_one_response() {
-    let (mut reads, mut cx) = (PendingReads::default(), context());
+    let mut reads = PendingReads::default();
+    let mut cx = context();
     push_peer(&mut reads, &mut cx, 1);
     push_peer(&mut reads, &mut cx, 2);
     reads.on_round_started(7, at(0));

@@ -92,7 +92,8 @@ impl<'a> SnapshotHandler<'a> {
     pub fn check_space(&mut self) {
         let is_own = self.snapshots.has_own_files(self.cx, self.machine);
         let Self { cx, snapshots, disk, machine, .. } = self;
-        let (mvcc, was_full) = (machine.mvcc(), disk.is_full());
+        let mvcc = machine.mvcc();
+        let was_full = disk.is_full();
         disk.set_needed(cx, if is_own { snapshots.next_bytes(mvcc) } else { 0 }, snapshots.index());
         if let Some(free_bytes) = disk.free_bytes {
             snapshots.retry_if_room(cx, free_bytes);

@@ -95,7 +95,8 @@ impl Snapshots {
         }
         if file.metadata.index <= applied {
             // The snapshot is installed already, and the acknowledgement was lost.
-            let (stored_bytes, stage) = (file.file_bytes, TransferStage::Done);
+            let stored_bytes = file.file_bytes;
+            let stage = TransferStage::Done;
             return cx.send(from, &EnvelopeBody::ChunkAck { transfer, stored_bytes, stage });
         }
         if let Some(incoming) = &mut self.incoming {
@@ -103,7 +104,9 @@ impl Snapshots {
                 // The sender receives an acknowledgement at the end.
                 IncomingState::Proposed(_) | IncomingState::Installing(_) => return,
                 _ if incoming.file == file => {
-                    (incoming.from, incoming.transfer, incoming.term) = (from, transfer, term);
+                    incoming.from = from;
+                    incoming.transfer = transfer;
+                    incoming.term = term;
                     incoming.last_heard = cx.now;
                     // While disk jobs are pending, the sender receives an acknowledgement when they
                     // are done.
@@ -266,12 +269,14 @@ impl Snapshots {
         incoming.acknowledge(cx, TransferStage::Done);
         let IncomingState::Installing(staged) = incoming.state else { return Err(not_received()) };
         let StagedState { machine, file } = *staged;
-        let (index, bytes) = (file.metadata.index, file.file_bytes);
+        let index = file.metadata.index;
+        let bytes = file.file_bytes;
         cx.report(move |cluster, member| {
             tracing::info!(%cluster, member, %index, bytes, "installed a snapshot from the leader");
         });
         self.set_saved(consensus, file);
-        (self.log_bytes, self.saved_value_bytes) = (0, machine.mvcc().written_value_bytes());
+        self.log_bytes = 0;
+        self.saved_value_bytes = machine.mvcc().written_value_bytes();
         Ok(machine)
     }
 }

@@ -182,7 +182,8 @@ impl Snapshots {
                 value_bytes: machine.mvcc().written_value_bytes(),
                 saves_repair: std::mem::take(&mut self.is_repair_unsaved),
             });
-            (self.started_at, self.is_cleanup_due) = (cx.now, false);
+            self.started_at = cx.now;
+            self.is_cleanup_due = false;
             self.collected = machine.mvcc().collected();
             cx.push(Output::TakeSnapshot(Box::new(machine.snapshot())));
         }
@@ -218,8 +219,10 @@ impl Snapshots {
         if space == DiskSpace::Ample || self.is_busy(cx) {
             return;
         }
-        let (age, margin) = (cx.now.since(self.started_at), cx.settings.disk_margin_bytes);
-        let (kept, files) = (mvcc.stats().bytes as u64, mvcc.files());
+        let age = cx.now.since(self.started_at);
+        let margin = cx.settings.disk_margin_bytes;
+        let kept = mvcc.stats().bytes as u64;
+        let files = mvcc.files();
         let has_freed = files.is_some_and(|it| it.record_bytes() > kept + kept / 7 + margin / 16)
             && mvcc.is_gc_complete();
         // The last snapshot may have lacked room for a rewrite, or have ended within a segment. It
@@ -257,7 +260,8 @@ impl Snapshots {
             self.writing.take().expect("a snapshot was being written");
         self.saved_value_bytes = value_bytes;
         self.is_requested = false;
-        let (index, bytes) = (file.metadata.index, file.file_bytes);
+        let index = file.metadata.index;
+        let bytes = file.file_bytes;
         // A newer snapshot may have been installed meanwhile.
         let entries = index.get().saturating_sub(self.index().get());
         cx.report(move |cluster, member| {
@@ -278,7 +282,8 @@ impl Snapshots {
     pub fn set_saved(&mut self, consensus: &mut Consensus, file: SnapshotFile) {
         consensus.snapshot_saved(file.metadata.clone());
         self.saved = Some(file);
-        (self.retry_delay, self.failure) = (Duration::ZERO, None);
+        self.retry_delay = Duration::ZERO;
+        self.failure = None;
     }
 
     /// Handles a snapshot that could not be stored: one of this member, or the received one with

@@ -120,7 +120,8 @@ impl Snapshots {
         while requested < window_end && outgoing.pending_reads < MAX_PENDING_READS {
             let remaining = outgoing.file.file_bytes - requested;
             let len = u32::try_from(remaining.min(chunk_bytes.into())).expect("at most one chunk");
-            let (index, offset) = (outgoing.file.metadata.index, requested);
+            let index = outgoing.file.metadata.index;
+            let offset = requested;
             cx.push(Output::ReadChunk { to: from, transfer, index, offset, len });
             requested += u64::from(len);
             outgoing.pending_reads += 1;
@@ -137,7 +138,9 @@ impl Snapshots {
         let file = self.outgoing.remove(&to).expect("the transfer is running").file;
         self.results.push((to, sent));
         if sent {
-            let (peer, index, bytes) = (cx.peers.name(to), file.metadata.index, file.file_bytes);
+            let peer = cx.peers.name(to);
+            let index = file.metadata.index;
+            let bytes = file.file_bytes;
             cx.report(move |cluster, member| {
                 tracing::info!(
                     %cluster, member, peer, %index, bytes, "sent a snapshot to another member"
@@ -171,7 +174,8 @@ impl Snapshots {
 
     /// Repeats the offers of stalled transfers, and ends transfers that stay stalled.
     pub fn tick(&mut self, cx: &mut Context) {
-        let (now, retry_interval) = (cx.now, cx.settings.retry_interval());
+        let now = cx.now;
+        let retry_interval = cx.settings.retry_interval();
         let stall_timeout = cx.settings.stall_timeout();
         let mut stalled = Vec::new();
         for (&to, outgoing) in self.outgoing.iter_mut() {
@@ -182,7 +186,8 @@ impl Snapshots {
                 // While the disk is slow, a new offer would only cause more reads.
                 && outgoing.pending_reads == 0
             {
-                (outgoing.last_offer, outgoing.requested) = (now, None);
+                outgoing.last_offer = now;
+                outgoing.requested = None;
                 cx.send(to, &outgoing.offer());
             }
         }

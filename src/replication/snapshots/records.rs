@@ -47,7 +47,8 @@ impl Snapshots {
             && (is_new || cx.now.since(*sent_at) >= cx.settings.retry_interval())
         {
             *sent_at = cx.now;
-            let (request, positions) = (self.last_request, positions.clone());
+            let request = self.last_request;
+            let positions = positions.clone();
             cx.send(incoming.from, &EnvelopeBody::FetchRecords { request, positions });
         }
     }
@@ -58,7 +59,8 @@ impl Snapshots {
             && (incoming.from, self.last_request) == (from, request)
             && matches!(incoming.state, IncomingState::Fetching(_))
         {
-            (incoming.state, incoming.last_heard) = (IncomingState::Verifying, cx.now);
+            incoming.state = IncomingState::Verifying;
+            incoming.last_heard = cx.now;
             cx.push(Output::StageRecords { hash: incoming.file.hash, records: records.clone() });
         }
     }
@@ -77,7 +79,8 @@ impl Snapshots {
         }
         // The transfer keeps the files of its snapshot, whose records may be freed by now.
         let transfer = self.outgoing.get(&to).and_then(|outgoing| outgoing.files.clone());
-        let (files, reader) = (transfer.or_else(|| mvcc.files()), mvcc.reader());
+        let files = transfer.or_else(|| mvcc.files());
+        let reader = mvcc.reader();
         let room = cx.peers.max_envelope_bytes(to) - HEADER_BYTES - 2 * size_of::<u64>();
         let max_bytes = room.min(MAX_RECORDS_BYTES);
         let read = RecordsRead { to, request, positions, files, reader, max_bytes };

@@ -29,7 +29,8 @@ fn outputs(cx: &mut Context) -> Vec<Output> {
 /// R14: a failed read of an earlier transfer does not end the current one.
 #[test]
 fn a_lost_chunk_ends_only_the_transfer_that_it_was_read_for() {
-    let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
+    let mut snapshots = Snapshots::new(BootId::new(0));
+    let mut cx = context();
     send(&mut snapshots, &mut cx, 100);
     send(&mut snapshots, &mut cx, 100);
     snapshots.on_chunk_lost(&cx, PEER, 1);
@@ -55,7 +56,8 @@ fn complete_reads(snapshots: &mut Snapshots, cx: &mut Context) -> Vec<u64> {
 /// The receiver was restarted and has lost everything that it had acknowledged.
 #[test]
 fn a_restarted_receiver_gets_one_window_at_a_time() {
-    let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
+    let mut snapshots = Snapshots::new(BootId::new(0));
+    let mut cx = context();
     let chunk = u64::from(chunk_bytes(cx.settings.max_message_bytes));
     let ack = |snapshots: &mut Snapshots, cx: &mut Context, chunks: u64| {
         snapshots.on_ack(cx, PEER, 1, chunks * chunk, TransferStage::Receiving);
@@ -91,7 +93,8 @@ fn offer(snapshots: &mut Snapshots, cx: &mut Context, hash: u64) -> bool {
 /// Each chunk is a disk job, and a node with too many jobs halts.
 #[test]
 fn a_sender_of_tiny_chunks_cannot_fill_the_queue_to_the_disk() {
-    let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
+    let mut snapshots = Snapshots::new(BootId::new(0));
+    let mut cx = context();
     assert!(offer(&mut snapshots, &mut cx, 1));
     snapshots.on_staged(&mut cx, &StateMachine::new(Genesis::default()), 1, 0);
     let send = |snapshots: &mut Snapshots, cx: &mut Context, offset: u64| {
@@ -107,7 +110,8 @@ fn a_sender_of_tiny_chunks_cannot_fill_the_queue_to_the_disk() {
 
 #[test]
 fn a_sender_of_many_offers_cannot_fill_the_queue_to_the_disk() {
-    let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
+    let mut snapshots = Snapshots::new(BootId::new(0));
+    let mut cx = context();
     assert_eq!((0..200).filter(|hash| offer(&mut snapshots, &mut cx, *hash)).count(), 1);
     // Once the disk has opened the staging file, another snapshot may replace it.
     snapshots.on_staged(&mut cx, &StateMachine::new(Genesis::default()), 0, 0);
@@ -118,7 +122,8 @@ fn a_sender_of_many_offers_cannot_fill_the_queue_to_the_disk() {
 #[test]
 fn only_room_from_elsewhere_ends_the_delay_after_a_failed_snapshot() {
     for failures in 1..8 {
-        let (mut snapshots, mut cx) = (Snapshots::new(BootId::new(0)), context());
+        let mut snapshots = Snapshots::new(BootId::new(0));
+        let mut cx = context();
         let free_bytes = 1 << 20;
         cx.settings.disk_margin_bytes = free_bytes;
         // Something else fills the disk before the first attempt.

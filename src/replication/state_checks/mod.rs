@@ -135,7 +135,8 @@ impl StateChecks {
     fn evaluate(&mut self, cx: &mut Context) -> bool {
         let Some(RunningCheck { comparison, .. }) = &self.running else { return false };
         if comparison.is_outvoted() {
-            let (index, peers) = (comparison.own.index, names(cx, &comparison.differing()));
+            let index = comparison.own.index;
+            let peers = names(cx, &comparison.differing());
             cx.report(move |cluster, member| {
                 tracing::error!(
                     %cluster, member, %index, peers,
@@ -163,7 +164,8 @@ impl StateChecks {
     fn finish(&mut self, cx: &mut Context) {
         let Some(RunningCheck { comparison, .. }) = self.running.take() else { return };
         let index = comparison.own.index;
-        let (differing, mut missing) = (comparison.differing(), comparison.missing());
+        let differing = comparison.differing();
+        let mut missing = comparison.missing();
         if differing.is_empty() && missing.is_empty() {
             self.passed = index;
         }

@@ -113,7 +113,8 @@ impl SectorFile {
 
     /// Simulates a power failure that loses a random part of the data that is not durable.
     pub(super) fn lose_some(&mut self, rng: &mut SimRng) {
-        let (old, new) = (self.synced_len, self.bytes.len());
+        let old = self.synced_len;
+        let new = self.bytes.len();
         if old == new && self.images.is_empty() {
             return;
         }
@@ -170,7 +171,9 @@ impl SectorFile {
     }
 
     fn mark_durable(&mut self, len: usize) {
-        (self.synced_len, self.written_end, self.failed_sync_images) = (len, 0, 0);
+        self.synced_len = len;
+        self.written_end = 0;
+        self.failed_sync_images = 0;
         self.images.clear();
     }
 }

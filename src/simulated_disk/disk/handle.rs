@@ -84,7 +84,8 @@ impl VfsFile for OpenFile {
                 if matches!(effect, FaultEffect::Fails | FaultEffect::Off) {
                     return effect.result();
                 }
-                let (offset, free_bytes) = (to_usize(offset), to_usize(state.free_bytes()));
+                let offset = to_usize(offset);
+                let free_bytes = to_usize(state.free_bytes());
                 let contents = &mut state.file(self.slot)?.contents;
                 let fitting = contents.bytes_that_fit(offset, bytes.len(), free_bytes);
                 contents.write(offset, bytes.get(..fitting).unwrap_or(bytes));

@@ -172,7 +172,8 @@ fn bit_rot_affects_only_synced_data() {
     let before = bytes(&disk, "a");
     let mut sectors = BTreeSet::new();
     for seed in 0..64 {
-        let (disk, mut rng) = (disk.fork(), SimRng::new(Seed::new(seed)));
+        let disk = disk.fork();
+        let mut rng = SimRng::new(Seed::new(seed));
         let current = bytes(&disk, "unnamed");
         let (path, offset) = disk.corrupt(&mut rng).unwrap();
         assert_eq!((path.as_path(), current), (Path::new("a"), bytes(&disk, "unnamed")));

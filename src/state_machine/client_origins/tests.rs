@@ -36,7 +36,8 @@ fn a_new_origin_evicts_the_least_recently_used_one() {
     assert!(matches!(origins.admit(&stamp("b", 2, 1), Index::new(5001)), Execution::Skip(_)));
     open(&mut origins, "b", 5002);
     assert_eq!(missing(&origins), [2]);
-    let (evicted, before) = (stamp("a", 2, 1), origins.clone());
+    let evicted = stamp("a", 2, 1);
+    let before = origins.clone();
     let Execution::Skip(response) = origins.admit(&evicted, Index::new(5003)) else { panic!() };
     assert_eq!(response, CommandResponse::Rejected(Rejection::OriginUnknown));
     origins.record(&ClientWrite::new(&evicted, false), &CommandResponse::Announced);
@@ -53,7 +54,8 @@ fn a_name_with_half_of_all_origins_evicts_its_own() {
 
 #[test]
 fn a_snapshot_must_respect_the_limits() {
-    let (mut origins, applied) = (full_table(1), Index::new(5000));
+    let mut origins = full_table(1);
+    let applied = Index::new(5000);
     let last = stamp("a", 1, CLIENT_WINDOW as u64);
     assert!(matches!(origins.admit(&last, applied), Execution::Apply));
     let response = CommandResponse::Put { revision: Revision::new(2), prev: None };

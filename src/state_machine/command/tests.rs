@@ -33,7 +33,8 @@ fn restricted(command: &Command, restriction: &Restriction) -> Bytes {
 }
 
 fn put(key: &'static [u8], value: &'static [u8], lease: u64, prev: bool) -> Command {
-    let (key, value) = (Bytes::from_static(key), Bytes::from_static(value));
+    let key = Bytes::from_static(key);
+    let value = Bytes::from_static(value);
     Command::Put(PutCommand { lease: LeaseId::new(lease), prev, ..PutCommand::new(key, value) })
 }
 
@@ -42,7 +43,8 @@ fn compare(operator: CompareOperator, target: CompareTarget) -> CompareCondition
 }
 
 fn txn_samples() -> Vec<Command> {
-    let (key, lease) = (|| Bytes::from_static(b"k"), LeaseId::new(9));
+    let key = || Bytes::from_static(b"k");
+    let lease = LeaseId::new(9);
     let keep_value =
         PutCommand { ignore_value: true, lease, ..PutCommand::new(key(), Bytes::new()) };
     let keep_both =
@@ -96,8 +98,11 @@ fn txn_samples() -> Vec<Command> {
 }
 
 fn queue_samples() -> Vec<Command> {
-    let (queue, id) = (ReservedKind::Queue.directory(b"q").unwrap(), Bytes::from_static(b"id"));
-    let (lease, tag, policy) = (LeaseId::new(7), u32::MAX, RetryPolicy::default());
+    let queue = ReservedKind::Queue.directory(b"q").unwrap();
+    let id = Bytes::from_static(b"id");
+    let lease = LeaseId::new(7);
+    let tag = u32::MAX;
+    let policy = RetryPolicy::default();
     let claim = || ClaimRef { id: id.clone(), token: Revision::new(9), lease };
     let job = NewJob {
         id: id.clone(),
@@ -127,7 +132,8 @@ fn queue_samples() -> Vec<Command> {
 /// Returns commands of each kind, with default values and with other values.
 fn samples() -> Vec<Command> {
     let delete = |range, prev| Command::Delete(DeleteCommand { range, prev });
-    let (lease, scope) = (LeaseId::new, || Bytes::from_static(b"a/"));
+    let lease = LeaseId::new;
+    let scope = || Bytes::from_static(b"a/");
     let grant = |id| (lease(id), Index::new(id));
     let client = || LeaseProcess::Client { name: "app".into(), id: 5 };
     let member = LeaseProcess::of_member(NodeId::new(2), BootId::new(6));
@@ -170,8 +176,9 @@ fn samples() -> Vec<Command> {
 }
 
 fn member_samples() -> Vec<Command> {
-    let (id, incarnation, index) =
-        (NodeId::new(u64::MAX), Incarnation::new(1 << 63), Index::new(9));
+    let id = NodeId::new(u64::MAX);
+    let incarnation = Incarnation::new(1 << 63);
+    let index = Index::new(9);
     let text = || "text".to_owned();
     let invite = InviteCommand {
         name: text(),
@@ -228,7 +235,8 @@ fn restriction_samples() -> [Restriction; 5] {
     [KeyRange::key("a"), KeyRange::from("c"..)].iter().for_each(|range| keys.insert(range));
     let attributes = vec![("a".into(), None), (Bytes::new(), Some("b".into()))];
     let stamp = |name: &'static str, watermark| {
-        let (name, origin) = (name.into(), Index::new(5));
+        let name = name.into();
+        let origin = Index::new(5);
         Some(ClientStamp { name, owns_all_leases: true, origin, sequence: 8, watermark })
     };
     [
@@ -408,7 +416,8 @@ fn an_empty_key_is_rejected() {
 
 #[test]
 fn members_beyond_the_limits_are_rejected() {
-    let (id, address) = (NodeId::new(1), "a".repeat(1_025));
+    let id = NodeId::new(1);
+    let address = "a".repeat(1_025);
     for command in [
         Command::Announce(Box::new(Announcement {
             formats: FormatRange::default(),

@@ -2,7 +2,8 @@ use super::*;
 use crate::mvcc::tests::fixtures::{assert_fixture, encoded};
 
 fn origin(boot: u64, sequence: u64, watermark: u64) -> Origin {
-    let (node, incarnation) = (NodeId::new(1), Incarnation::new(10));
+    let node = NodeId::new(1);
+    let incarnation = Incarnation::new(10);
     Origin { node, incarnation, boot: BootId::new(boot), sequence, watermark }
 }
 
@@ -25,7 +26,8 @@ fn apply(windows: &mut DedupWindows, revision: &mut u64, origin: Origin) -> Comm
 
 #[test]
 fn a_repeat_gets_the_first_response_and_a_late_proposal_is_superseded() {
-    let (mut windows, mut revision) = (DedupWindows::default(), 1);
+    let mut windows = DedupWindows::default();
+    let mut revision = 1;
     let mut apply = |boot, sequence, watermark| {
         apply(&mut windows, &mut revision, origin(boot, sequence, watermark))
     };
@@ -42,7 +44,8 @@ fn a_repeat_gets_the_first_response_and_a_late_proposal_is_superseded() {
 
 #[test]
 fn an_abandoned_proposal_is_never_applied() {
-    let (mut windows, mut revision) = (DedupWindows::default(), 1);
+    let mut windows = DedupWindows::default();
+    let mut revision = 1;
     apply(&mut windows, &mut revision, origin(1, 9, 9));
     let late = apply(&mut windows, &mut revision, origin(1, 8, 5));
     assert_eq!(late, CommandResponse::Superseded);
@@ -54,7 +57,8 @@ fn an_abandoned_proposal_is_never_applied() {
 
 #[test]
 fn a_recorded_response_can_be_read_later() {
-    let (mut windows, mut revision) = (DedupWindows::default(), 1);
+    let mut windows = DedupWindows::default();
+    let mut revision = 1;
     apply(&mut windows, &mut revision, origin(2, 3, 1));
     let one = NodeId::new(1);
     assert_eq!(windows.recorded_response(one, BootId::new(2), 3), Some(put(2)));
@@ -74,7 +78,8 @@ fn a_recorded_response_can_be_read_later() {
 
 #[test]
 fn the_window_is_bounded() {
-    let (mut windows, mut revision) = (DedupWindows::default(), 1);
+    let mut windows = DedupWindows::default();
+    let mut revision = 1;
     let last = u64::try_from(MAX_WINDOW).unwrap();
     let full = CommandResponse::Rejected(Rejection::WindowFull(NodeId::new(1)));
     assert_eq!(apply(&mut windows, &mut revision, origin(1, last + 1, 1)), full);
@@ -96,7 +101,8 @@ fn a_recorded_response_is_small() {
 /// The directory of a node was restored from an image, so it repeats its boot count and sequences.
 #[test]
 fn a_repeated_boot_count_gets_no_response_of_the_first_one() {
-    let (mut windows, mut revision) = (DedupWindows::default(), 1);
+    let mut windows = DedupWindows::default();
+    let mut revision = 1;
     let first = origin(2, 1, 1);
     let restored = Origin { boot: BootId { random: 7, ..first.boot }, ..first };
     let response = apply(&mut windows, &mut revision, first);
@@ -109,7 +115,9 @@ fn a_repeated_boot_count_gets_no_response_of_the_first_one() {
 
 #[test]
 fn recorded_responses_match_their_fixture() {
-    let (revision, lease, index) = (Revision::new(20), LeaseId::new(21), Index::new(22));
+    let revision = Revision::new(20);
+    let lease = LeaseId::new(21);
+    let index = Index::new(22);
     let responses = [
         RecordedResponse::Put { revision },
         RecordedResponse::Deleted { revision, count: 2 },

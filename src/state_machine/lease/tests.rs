@@ -31,7 +31,9 @@ impl LeaseTester {
 
     fn apply(&mut self, command: &Command) -> CommandResponse {
         let index = self.machine.applied().0.next();
-        let (node, incarnation, sequence) = (NodeId::new(1), Incarnation::new(11), index.get());
+        let node = NodeId::new(1);
+        let incarnation = Incarnation::new(11);
+        let sequence = index.get();
         let origin =
             Origin { node, incarnation, boot: BootId::new(1), sequence, watermark: sequence };
         let mut data = command.encode();
@@ -104,7 +106,8 @@ impl LeaseModel {
             }
             LeaseTestStep::Grant(id, ttl) => {
                 self.leases.push((*id, *ttl, self.until(*ttl)));
-                let (lease, granted_at) = (LeaseId::new(*id), self.index);
+                let lease = LeaseId::new(*id);
+                let granted_at = self.index;
                 self.granted_at.insert(*id, granted_at);
                 CommandResponse::Granted { lease, ttl: *ttl, granted_at }
             }
@@ -238,7 +241,8 @@ proptest! {
     fn leases_match_the_reference_model(
         steps in proptest::collection::vec(step(), 1..80),
     ) {
-        let (mut tester, mut model) = (LeaseTester::new(), LeaseModel::default());
+        let mut tester = LeaseTester::new();
+        let mut model = LeaseModel::default();
         for step in &steps {
             model.index = tester.machine.applied().0.next();
             let expected = model.apply(step);

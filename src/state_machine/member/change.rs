@@ -256,7 +256,8 @@ impl Membership {
             (MemberChange::Move { address, .. }, Some(member)) => member.address = address,
             (MemberChange::Demote { .. }, Some(member)) => member.stays_learner = true,
             (MemberChange::Promote { .. }, Some(member)) => {
-                (member.stays_learner, member.promoted_at) = (false, index);
+                member.stays_learner = false;
+                member.promoted_at = index;
             }
             _ => {}
         }
@@ -378,7 +379,8 @@ impl Membership {
                 if member.name.is_empty() {
                     member.name.clone_from(name);
                 }
-                (member.incarnation, self.version) = (Some(incarnation), index);
+                member.incarnation = Some(incarnation);
+                self.version = index;
                 None
             }
             MemberChange::Promote { .. } if member.learner && member.candidacy.never_votes => {
@@ -388,12 +390,14 @@ impl Membership {
             MemberChange::MarkStandby { .. }
                 if member.is_joining() && member.incarnation.is_some() =>
             {
-                (member.is_standby, self.version) = (true, index);
+                member.is_standby = true;
+                self.version = index;
                 None
             }
             MemberChange::Demote { .. } if member.learner => {
                 if !std::mem::replace(&mut member.stays_learner, true) {
-                    (member.is_standby, self.version) = (false, index);
+                    member.is_standby = false;
+                    self.version = index;
                 }
                 None
             }

@@ -58,7 +58,8 @@ impl TestLog {
         self.sequence += 1;
         let node = self.machine.conf().voters[0];
         let incarnation = self.members().get(node).unwrap().incarnation.unwrap_or_default();
-        let (boot, sequence) = (BootId::new(1), self.sequence);
+        let boot = BootId::new(1);
+        let sequence = self.sequence;
         self.apply(&Origin { node, incarnation, boot, sequence, watermark: 1 }, command)
     }
 
@@ -91,7 +92,8 @@ impl TestLog {
 
     fn finish(&mut self, refusal: Option<MemberRejection>) -> AppliedEntry {
         let requested_at = self.members().pending().unwrap().requested_at;
-        let (refusal, secret) = (refusal.map(Box::new), requested_at.get());
+        let refusal = refusal.map(Box::new);
+        let secret = requested_at.get();
         self.propose(&Command::FinishChange { requested_at, refusal, secret })
     }
 
@@ -136,7 +138,8 @@ impl TestLog {
 }
 
 fn invite(name: &str, address: &str, replaces: Option<NodeId>) -> MemberChange {
-    let (name, address) = (name.to_owned(), address.to_owned());
+    let name = name.to_owned();
+    let address = address.to_owned();
     MemberChange::Invite(InviteCommand { name, address, replaces, ..InviteCommand::default() })
 }
 
@@ -147,14 +150,17 @@ fn joining(
     replaces: Option<NodeId>,
     proposed: (NodeId, Incarnation),
 ) -> MemberChange {
-    let (name, address, joining) = (name.to_owned(), address.to_owned(), Some(proposed));
+    let name = name.to_owned();
+    let address = address.to_owned();
+    let joining = Some(proposed);
     MemberChange::Invite(InviteCommand { name, address, replaces, stays_learner: false, joining })
 }
 
 #[test]
 fn an_incarnation_is_bound_once() {
     let mut members = Membership::new(genesis().members);
-    let (first, other) = (Incarnation::new(10), Incarnation::new(11));
+    let first = Incarnation::new(10);
+    let other = Incarnation::new(11);
     assert_eq!(members.bind(ONE, first), Ok(()));
     assert_eq!(members.bind(ONE, first), Ok(()), "binding again changes nothing");
     let rejected = Rejection::IncarnationMismatch { node: ONE, bound: first };
@@ -298,7 +304,8 @@ fn a_replacement_announces_its_address_while_the_replaced_learner_is_leaving() {
     log.request(invite("d", "d:1", Some(old)));
     log.configure();
     let node = log.members().pending().unwrap().member;
-    let (incarnation, boot) = (Incarnation::new(8), BootId::new(1));
+    let incarnation = Incarnation::new(8);
+    let boot = BootId::new(1);
     let origin = Origin { node, incarnation, boot, sequence: 1, watermark: 1 };
     let announce = Command::Announce(Box::new(Announcement {
         formats: FormatRange::SUPPORTED,
@@ -313,11 +320,13 @@ fn a_replacement_announces_its_address_while_the_replaced_learner_is_leaving() {
 fn the_leader_does_not_promote_a_learner_that_was_demoted_meanwhile() {
     let mut log = TestLog::new();
     let id = THREE;
-    let (incarnation, boot) = (Incarnation::new(3), BootId::new(1));
+    let incarnation = Incarnation::new(3);
+    let boot = BootId::new(1);
     let origin = Origin { node: id, incarnation, boot, sequence: 1, watermark: 1 };
     log.apply(&origin, &Command::Announce(Box::default()));
     log.change(MemberChange::Demote { id }).unwrap();
-    let (version, demoted) = (log.members().version(), Vec::new());
+    let version = log.members().version();
+    let demoted = Vec::new();
     log.change(MemberChange::MoveVotes { version, promoted: vec![id], demoted }).unwrap();
     assert!(log.members().get(id).unwrap().learner);
 }
@@ -344,7 +353,8 @@ fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> Memb
     let ids: Vec<_> =
         members.iter().map(|it| it.id).chain(members.removed.keys().last().copied()).collect();
     let id = ids[pick % ids.len()];
-    let (name, address) = (format!("n{}", text % 5), format!("host:{}", text / 5));
+    let name = format!("n{}", text % 5);
+    let address = format!("host:{}", text / 5);
     match kind {
         0 => invite(&name, &address, None),
         1 | 2 => invite(&name, &address, Some(id)),

@@ -227,7 +227,8 @@ impl ClaimCommand {
 
 /// Returns the id of a job that was enqueued without one. No id is ever generated twice.
 pub fn generated_id(revision: Revision, position: u16) -> String {
-    let (prefix, revision) = (char::from(GENERATED_ID_PREFIX), revision.get());
+    let prefix = char::from(GENERATED_ID_PREFIX);
+    let revision = revision.get();
     match position {
         0 => format!("{prefix}{revision:016x}"),
         _ => format!("{prefix}{revision:016x}-{position:04x}"),

@@ -64,7 +64,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
             | JobChange::Fail { claim, .. }
             | JobChange::Extend { claim, .. }
             | JobChange::Release { claim, .. } => {
-                let (job, found) = (claim.job(queue), claim.find(queue, &self.step.view()));
+                let job = claim.job(queue);
+                let found = claim.find(queue, &self.step.view());
                 found.map(|kv| self.change_claim(job, &kv, &command.change)).is_some()
             }
         };
@@ -88,7 +89,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let until = if time_limit == 0 { 0 } else { self.now + time_limit };
         let claimed = JobRecord { since: self.now, until, claim: Some((tag, policy)), ..record };
         self.put_record(&job.of(JobPart::State(JobState::Claimed)), &claimed, lease);
-        let (priority, attempts) = (record.order.priority, record.attempts);
+        let priority = record.order.priority;
+        let attempts = record.attempts;
         let has_more = self.index.ready_count(queue) > 0;
         Ok(Some(ClaimedJob { value, priority, attempts, has_more }))
     }

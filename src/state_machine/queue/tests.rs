@@ -64,14 +64,18 @@ impl QueueTester {
     }
 
     fn encode(&self, command: &Command) -> Bytes {
-        let (node, incarnation, boot) = (NodeId::new(1), Incarnation::new(11), BootId::new(1));
-        let (sequence, mut data) = (self.0.applied().0.get(), command.encode());
+        let node = NodeId::new(1);
+        let incarnation = Incarnation::new(11);
+        let boot = BootId::new(1);
+        let sequence = self.0.applied().0.get();
+        let mut data = command.encode();
         set_origin(&mut data, &Origin { node, incarnation, boot, sequence, watermark: sequence });
         data.freeze()
     }
 
     fn apply(&mut self, command: &Command) -> CommandResponse {
-        let ((index, term), data) = (self.0.applied(), self.encode(command));
+        let (index, term) = self.0.applied();
+        let data = self.encode(command);
         let entry = Entry { index: index.next(), term, kind: EntryKind::Normal, data };
         self.0.apply(&entry).unwrap().response
     }
@@ -104,8 +108,9 @@ impl QueueTester {
 
     /// Returns the command for a pair of random numbers.
     fn draw(&self, (kind, number): (u8, u8)) -> Command {
-        let (id, span, claim) =
-            (["", "a", "b"][usize::from(number % 3)], number.into(), self.first_claim());
+        let id = ["", "a", "b"][usize::from(number % 3)];
+        let span = number.into();
+        let claim = self.first_claim();
         Command::Job(job(match kind {
             0 | 1 => new_job(id, span / 4 * 4),
             2 | 3 => return claim_command(span),
@@ -129,7 +134,8 @@ impl QueueTester {
     }
 
     fn assert_one_state_for_each_job(&self) {
-        let (keys, mut jobs) = (self.keys(), BTreeMap::<_, Vec<_>>::new());
+        let keys = self.keys();
+        let mut jobs = BTreeMap::<_, Vec<_>>::new();
         for (job, part) in keys.iter().filter_map(|kv| JobKey::parse(kv.key())) {
             jobs.entry(job.id).or_default().push(part);
         }
@@ -152,7 +158,8 @@ proptest! {
     ) {
         let mut tester = QueueTester::new(max_changes);
         for step in steps {
-            let (command, mut restored) = (tester.draw(step), tester.restored());
+            let command = tester.draw(step);
+            let mut restored = tester.restored();
             prop_assert_eq!(restored.0.jobs(), tester.0.jobs());
             tester.apply(&command);
             restored.apply(&command);
@@ -167,7 +174,8 @@ proptest! {
         records in proptest::collection::vec((0_usize..6, any::<Vec<u8>>()), 1..8),
         steps in proptest::collection::vec((0_u8..17, 0_u8..8), 1..40),
     ) {
-        let (mut tester, queue) = (QueueTester::new(100), directory("", "q"));
+        let mut tester = QueueTester::new(100);
+        let queue = directory("", "q");
         for (part, value) in records {
             let part = JobState::ALL.get(part).map_or(JobPart::Value, |it| JobPart::State(*it));
             tester.0.corrupt(&JobKey { queue: &queue, id: b"a" }.of(part), &value);
@@ -185,10 +193,9 @@ proptest! {
 /// JOB-1
 #[test]
 fn the_largest_record_stays_in_memory() {
-    let (revision, policy) = (
-        Revision::new(u64::MAX >> 1),
-        RetryPolicy { max_attempts: u16::MAX, first_backoff: u32::MAX, max_backoff: u32::MAX },
-    );
+    let revision = Revision::new(u64::MAX >> 1);
+    let policy =
+        RetryPolicy { max_attempts: u16::MAX, first_backoff: u32::MAX, max_backoff: u32::MAX };
     let record = JobRecord {
         order: JobOrder { priority: u16::MAX, revision, position: u16::MAX },
         attempts: u16::MAX,
@@ -212,7 +219,8 @@ fn the_backoff_doubles_up_to_its_maximum_and_differs_between_jobs() {
         [(1, 1_000), (2, 2_000), (12, 2_048_000), (13, 3_600_000), (u16::MAX, 3_600_000)]
     {
         let all = (0..100).map(|revision| backoff(default, revision, attempts));
-        let (least, most) = (all.clone().min().unwrap(), all.max().unwrap());
+        let least = all.clone().min().unwrap();
+        let most = all.max().unwrap();
         assert!(least >= full / 2 && most <= full && most - least > full / 3, "{least} to {most}");
     }
     let longest = RetryPolicy { first_backoff: u32::MAX, max_backoff: u32::MAX, ..default };
@@ -270,7 +278,8 @@ fn a_transaction_that_exceeds_the_maximum_length_changes_nothing() {
 /// JOB-12
 #[test]
 fn no_member_accepts_a_plain_write_of_a_job() {
-    let (tester, queue) = (QueueTester::new(1), directory("tenant/", "q"));
+    let tester = QueueTester::new(1);
+    let queue = directory("tenant/", "q");
     let key = JobKey { queue: &queue, id: b"a" }.of(JobPart::Value);
     let put = PutCommand::new(key.clone(), Bytes::new());
     let delete = DeleteCommand { range: KeyRange::key(key), prev: false };

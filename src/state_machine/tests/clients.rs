@@ -51,7 +51,8 @@ proptest! {
     ) {
         let [mut machine, mut expected] = [(); 2].map(|()| {
             let mut machine = machine_with_client();
-            let (id, (index, term)) = (LeaseId::new(1), machine.applied());
+            let id = LeaseId::new(1);
+            let (index, term) = machine.applied();
             machine.state.leases.tick(term, 0, 0);
             machine.state.leases.grant(id, index, 1000, b"", b"app", term).unwrap();
             machine
@@ -125,7 +126,8 @@ fn a_filter_selects_leases_by_scope_owner_and_keys() {
     for (key, lease) in [("a", 2), ("b1", 2), ("b2", 3)] {
         propose(&mut machine, 1, &put_key(key, lease), None);
     }
-    let (all, mut keys) = (LeaseFilter::default, RangeSet::default());
+    let all = LeaseFilter::default;
+    let mut keys = RangeSet::default();
     keys.insert(&KeyRange::prefix("b"));
     let cases: [(_, &[u64]); 5] = [
         (all(), &[1, 2, 3]),
@@ -145,7 +147,8 @@ fn a_filter_selects_leases_by_scope_owner_and_keys() {
 
 #[test]
 fn the_keys_that_a_filter_examines_count_toward_the_page() {
-    let (mut machine, mut keys) = (machine_with_client(), RangeSet::default());
+    let mut machine = machine_with_client();
+    let mut keys = RangeSet::default();
     let leases = &mut machine.state.leases;
     for id in [1, 2].map(LeaseId::new) {
         leases.grant(id, ORIGIN, 9, b"", b"", Term::new(1)).unwrap();

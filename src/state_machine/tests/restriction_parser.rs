@@ -34,7 +34,9 @@ pub(super) fn parse(args: &mut ArgumentConsumer<'_>) -> Result<Restriction, Box<
         let mut parts = stamp.split('/');
         let name = bytes(parts.next().unwrap_or_default());
         let mut number = || parts.next().unwrap_or("1").parse();
-        let (origin, sequence, watermark) = (Index::new(number()?), number()?, number()?);
+        let origin = Index::new(number()?);
+        let sequence = number()?;
+        let watermark = number()?;
         let owns_all_leases = args.take_key("leases") == Some("all");
         restriction.client =
             Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark });

@@ -195,7 +195,8 @@ impl MachineScriptRunner {
     fn origins(&self) -> MachineScriptResult {
         let mut out = String::new();
         for (id, origin) in self.machine.state.clients.iter() {
-            let (name, slots) = (origin.name.escape_ascii(), format_slots(&origin.responses));
+            let name = origin.name.escape_ascii();
+            let slots = format_slots(&origin.responses);
             write!(out, "origin {id} of {name}, used at {}, {slots}", origin.last_use)?;
         }
         Ok(out)
@@ -207,7 +208,8 @@ impl MachineScriptRunner {
         let mut out = String::new();
         for kv in &all.kvs {
             let Some((job, JobPart::State(state))) = JobKey::parse(kv.key()) else { continue };
-            let (id, record) = (job.id.escape_ascii(), JobRecord::of(kv));
+            let id = job.id.escape_ascii();
+            let record = JobRecord::of(kv);
             let until = record.deadline(state).map(|at| format!(" until {at}")).unwrap_or_default();
             writeln!(out, "job {id}: {state:?}{until}, {} failures", record.attempts)?;
         }
@@ -344,7 +346,8 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> MachineScriptRe
         }
         "delete" => {
             let key = args.next_pos().ok_or("delete needs a key")?;
-            let (mut end, mut prev) = ("", false);
+            let mut end = "";
+            let mut prev = false;
             while let Some(word) = args.next_pos() {
                 if word == "prev" { prev = true } else { end = word }
             }

@@ -7,8 +7,10 @@ use crate::test_effort::proptest_cases;
 
 /// Applies a proposal, and continues it until it is complete.
 fn apply_in_steps(machine: &mut StateMachine, proposal: &Proposal) -> CommandResponse {
-    let (reader, mut response) = (machine.reader(), apply(machine, proposal));
-    let (before, hash) = (reader.revision(), machine.mvcc().pin_history().hash(None).unwrap());
+    let reader = machine.reader();
+    let mut response = apply(machine, proposal);
+    let before = reader.revision();
+    let hash = machine.mvcc().pin_history().hash(None).unwrap();
     while response == CommandResponse::Unfinished {
         machine.publish();
         assert_eq!(reader.revision(), before, "no change is visible before the last one");
@@ -142,7 +144,8 @@ proptest! {
         txn in wide_txn(),
         max_changes in 1_usize..5,
     ) {
-        let (mut whole, mut divided) = (filled(MAX_CHANGES), filled(max_changes));
+        let mut whole = filled(MAX_CHANGES);
+        let mut divided = filled(max_changes);
         let expected = write(&mut whole, Command::Txn(txn.clone()));
         let CommandResponse::Txn(mut response) = write(&mut divided, Command::Txn(txn)) else {
             panic!("the transaction is rejected");
@@ -194,8 +197,9 @@ fn a_deferred_read_fails_if_its_state_is_gone() {
 #[test]
 fn a_read_that_loses_its_pin_again_and_again_ends() {
     let mut machine = filled(MAX_CHANGES);
-    let (reader, query, mut read) =
-        (machine.reader(), Query::new(KeyRange::all()), LongRead::default());
+    let reader = machine.reader();
+    let query = Query::new(KeyRange::all());
+    let mut read = LongRead::default();
     let error = (0..10).find_map(|_| {
         write(&mut machine, txn(vec![put_op(0, 0)]));
         collect_all(&mut machine, 0);
@@ -260,8 +264,9 @@ fn a_snapshot_with_a_command_that_no_member_could_have_started_is_rejected() {
         apply(&mut machine, &Proposal { origin: origin(2, 1, 1, 1), command: delete_all() });
         let data = entry(&machine, &Proposal { origin: origin(2, 1, 1, 1), command }).data;
         let progress = &mut machine.unfinished.as_mut().unwrap().progress;
-        (progress.source, progress.steps, progress.max_changes) =
-            (unfinished::CommandSource::Entry(data), steps, max_changes);
+        progress.source = unfinished::CommandSource::Entry(data);
+        progress.steps = steps;
+        progress.max_changes = max_changes;
         let snapshot = machine.snapshot();
         let error = StateMachine::restore(snapshot.sections(), snapshot.metadata());
         let text = error.unwrap_err().to_string();

@@ -53,7 +53,8 @@ impl ExtendedPutCommand {
     ) -> CommandResponse {
         let Self { ttl, scope, if_absent, mut put } = self;
         if if_absent && let Some(existing) = mvcc.view().get(&put.key) {
-            let (revision, prev) = (mvcc.revision(), put.prev.then_some(existing));
+            let revision = mvcc.revision();
+            let prev = put.prev.then_some(existing);
             return CommandResponse::ExtendedPut { revision, prev, written: false, granted: None };
         }
         if ttl > 0 {

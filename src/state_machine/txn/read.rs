@@ -130,7 +130,8 @@ impl ReadInSteps for TxnCommand {
         if values.is_waiting() {
             return Ok(None);
         }
-        (*decision, *values) = (trial, StubValues::default());
+        *decision = trial;
+        *values = StubValues::default();
         result.map_err(|error| match error {
             PlanError::Read(error) => error,
             PlanError::Rejected(rejection) => ReadError::Unreadable(rejection.into()),

@@ -117,7 +117,8 @@ impl DeleteCommand {
         if range.single().is_some() {
             return None;
         }
-        let (mut found, mut left) = (None, step.changes_left());
+        let mut found = None;
+        let mut left = step.changes_left();
         let walk = step.view().for_each_live(range, None, |record| {
             found = protected_prefix(self.range.start(), record.key()).map(KeyRange::prefix);
             left = left.saturating_sub(1);
@@ -177,7 +178,8 @@ struct RunningBranch {
 impl TxnRun {
     /// Prepares a transaction. Without `with_responses`, it skips reads and returns no responses.
     pub(in super::super) fn new(txn: TxnCommand, with_responses: bool) -> Self {
-        let (undecided, path) = (Some((txn, Decision::default())), Vec::new().into_iter());
+        let undecided = Some((txn, Decision::default()));
+        let path = Vec::new().into_iter();
         Self { undecided, path, branches: Vec::new(), deletion: None, enqueues: 0, with_responses }
     }
 
@@ -220,7 +222,8 @@ impl TxnRun {
         values: &mut StubValues,
     ) {
         let Some((txn, decision)) = &self.undecided else { return };
-        let (mut trial, budget) = (decision.clone(), &mut budget);
+        let mut trial = decision.clone();
+        let budget = &mut budget;
         let result = trial.step(txn, &mut DecisionStep { view, attributes, budget, values });
         if matches!(result, Ok(true)) && !values.is_waiting() {
             txn.want_kept(&mut trial.path.into_iter(), view, values);
@@ -239,7 +242,8 @@ impl TxnRun {
                     self.deletion = Some((delete, progress));
                     return Ok(None);
                 }
-                let (revision, DeleteProgress { count, prev, .. }) = (step.revision(), progress);
+                let revision = step.revision();
+                let DeleteProgress { count, prev, .. } = progress;
                 self.respond(|| Some(OpCommandResponse::Deleted { revision, count, prev }));
             }
             let Some(branch) = self.branches.last_mut() else {
@@ -324,7 +328,8 @@ fn plan(
     attributes: &AttributeTable,
     values: &mut StubValues,
 ) -> Result<bool, PlanError> {
-    let (view, mut budget) = (&step.view(), step.keys_left());
+    let view = &step.view();
+    let mut budget = step.keys_left();
     let is_decided =
         decision.step(txn, &mut DecisionStep { view, attributes, budget: &mut budget, values });
     assert!(

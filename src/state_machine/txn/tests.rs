@@ -136,7 +136,8 @@ fn a_read_only_transaction_has_only_reads_in_both_branches() {
 /// Puts a key that has value `v` and lease 9, and returns the new version.
 fn put_over_leased_key(ignore_value: bool, ignore_lease: bool) -> KeyValue {
     let mut mvcc = Mvcc::new();
-    let (lease, mut leases) = (LeaseId::new(9), LeaseTable::default());
+    let lease = LeaseId::new(9);
+    let mut leases = LeaseTable::default();
     leases.grant(lease, Index::new(2), 1000, b"", b"", Term::new(1)).unwrap();
     mvcc.begin().put(b"k", b"v", lease);
     let put =
@@ -168,9 +169,11 @@ fn skipping_reads_changes_nothing_else() {
         ..TxnCommand::default()
     };
     let txn = TxnCommand { success: vec![read.clone(), put, read], ..TxnCommand::default() };
-    let (mut here, mut there) = (Mvcc::new(), Mvcc::new());
+    let mut here = Mvcc::new();
+    let mut there = Mvcc::new();
     let run = |txn: &TxnCommand, mvcc: &mut Mvcc, with_responses| {
-        let (mut leases, mut detached) = (LeaseTable::default(), Vec::new());
+        let mut leases = LeaseTable::default();
+        let mut detached = Vec::new();
         let mut step = ChangeStep::new(mvcc, &mut leases, &mut detached, 2);
         let mut run = TxnRun::new(txn.clone(), with_responses);
         let jobs = &mut JobContext { index: &mut JobIndex::default(), now: 0 };

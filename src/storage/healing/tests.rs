@@ -60,7 +60,8 @@ impl TestDirs {
         prepare(&dirs)?;
         let snapshot =
             InitialSnapshot { header: test_header(1, 1), sections: Box::new(sections(1)) };
-        let (incarnation, initial_snapshot) = (Incarnation::new(2), Some(snapshot));
+        let incarnation = Incarnation::new(2);
+        let initial_snapshot = Some(snapshot);
         let new = Bootstrap { node: NEW, incarnation, initial_snapshot, ..test_bootstrap() };
         dirs.create(new, &mut EntryCollector::default()).map(drop)
     }
@@ -95,11 +96,13 @@ impl TestDirs {
         change: impl Fn(&Self) -> Result<()>,
         check: impl Fn(&Self, Option<NodeId>),
     ) {
-        let (complete, mut owners) = (self.fork(), BTreeSet::new());
+        let complete = self.fork();
+        let mut owners = BTreeSet::new();
         change(&complete).unwrap();
         let operations = complete.disk.counters().operations;
         for (stop, seed) in (0..=operations).flat_map(|stop| (0..16).map(move |it| (stop, it))) {
-            let (dirs, mut rng) = (self.fork(), SimRng::new(Seed::new(stop << 32 | seed)));
+            let dirs = self.fork();
+            let mut rng = SimRng::new(Seed::new(stop << 32 | seed));
             dirs.disk.plan(Plan::StopAt(stop));
             assert_eq!(change(&dirs).is_ok(), stop == operations);
             match seed {
@@ -182,7 +185,8 @@ fn an_interrupted_discarding_leaves_one_member_or_none() {
 /// BST-22.
 #[test]
 fn a_second_set_replaces_only_the_first_one_of_the_same_cluster() {
-    let (dirs, other) = (TestDirs::old_member("fast/log"), ClusterId::new(0x1c1));
+    let dirs = TestDirs::old_member("fast/log");
+    let other = ClusterId::new(0x1c1);
     let mut sets = Vec::new();
     for cluster in [CLUSTER, other, CLUSTER] {
         sets.push(dirs.data());

@@ -119,12 +119,13 @@ impl CatchUp {
         let files = [self.files, self.writer.finish()?].concat();
         self.dir.sync()?;
         let entries = files.iter().map(|file| file.entry.clone()).collect();
-        let (mut own, own_end) = (self.own.0.iter(), self.own.1);
+        let mut own = self.own.0.iter();
+        let own_end = self.own.1;
         let is_kept = &mut |position| position >= own_end || own.seek(position);
         let mvcc = load::load(&self.dir, &self.header, entries, &self.list, is_kept, budget)?;
         // This read records the lost values as damage, so that the member asks the others for them.
-        let (files, ignore) =
-            (mvcc.files().expect("it was loaded"), &mut |_, _: &_, _| ControlFlow::Continue(()));
+        let files = mvcc.files().expect("it was loaded");
+        let ignore = &mut |_, _: &_, _| ControlFlow::Continue(());
         drop(HistoryFiles::of(&*files).read_records(&self.lost, ReadPattern::Sequential, ignore));
         Ok(mvcc)
     }

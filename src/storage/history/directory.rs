@@ -53,7 +53,9 @@ impl HistoryDir {
     pub(super) fn claim(self: &Arc<Self>, id: u64) -> Arc<FileClaim> {
         let mut state = self.state.lock();
         state.claims.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let (dir, path, handle) = (Arc::clone(self), self.path(id), RwLock::default());
+            let dir = Arc::clone(self);
+            let path = self.path(id);
+            let handle = RwLock::default();
             let claim = Arc::new(FileClaim { dir, id, path, handle });
             state.claims.insert(id, Arc::downgrade(&claim));
             state.last_id = state.last_id.max(id);

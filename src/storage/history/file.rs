@@ -121,7 +121,8 @@ impl HistoryFile {
     ) -> Result<()> {
         let file = handle.inspect_err(|error| self.note_blocks(0..self.blocks.len(), error))?;
         let blocks: Vec<_> = positions.iter().map(|position| self.block_of(*position)).collect();
-        let (mut window, mut result) = (ReadWindow::default(), Ok(()));
+        let mut window = ReadWindow::default();
+        let mut result = Ok(());
         let mut next = 0;
         for same in blocks.chunk_by(|a, b| a == b) {
             let first = next;
@@ -262,8 +263,8 @@ impl HistoryFile {
 
     /// Returns whether the block with a position is known to be damaged.
     pub(super) fn is_damaged_at(&self, position: Position) -> bool {
-        let (damage, offset) =
-            (self.damage.lock(), |block: usize| self.blocks[block].offset.into());
+        let damage = self.damage.lock();
+        let offset = |block: usize| self.blocks[block].offset.into();
         !damage.offsets.is_empty()
             && self.block_of(position).is_some_and(|block| damage.offsets.contains(&offset(block)))
     }
@@ -305,7 +306,8 @@ impl ReadWindow {
         end: impl FnOnce() -> u64,
     ) -> Result<&[u8]> {
         if span.start < self.offset || span.end > self.offset + self.bytes.len() as u64 {
-            (self.offset, self.bytes) = (span.start, Vec::new());
+            self.offset = span.start;
+            self.bytes = Vec::new();
             // A bad sector fails the whole call, but may belong to another block.
             let read = history.claim.read(file, &(span.start..end()));
             let read = read.or_else(|_| history.claim.read(file, span));

@@ -33,7 +33,8 @@ impl HistoryFiles {
         files: Vec<Arc<HistoryFile>>,
         revision: Revision,
     ) -> Self {
-        let (dir, snapshot_damage) = (Arc::clone(dir), Mutex::default());
+        let dir = Arc::clone(dir);
+        let snapshot_damage = Mutex::default();
         Self { dir, files, revision, is_rewrite_overdue: false, snapshot_damage }
     }
 
@@ -60,7 +61,9 @@ impl HistoryFiles {
         pattern: ReadPattern,
         visit: &mut RecordVisitor<'_>,
     ) -> Result<()> {
-        let (mut first, mut result, mut flow) = (0, Ok(()), ControlFlow::Continue(()));
+        let mut first = 0;
+        let mut result = Ok(());
+        let mut flow = ControlFlow::Continue(());
         while flow.is_continue()
             && let Some(file) = positions.get(first).and_then(|position| self.file_of(*position))
         {
@@ -73,7 +76,8 @@ impl HistoryFiles {
                 flow = visit(first + at, record, is_intact);
                 flow
             });
-            (first, result) = (end, result.and(read));
+            first = end;
+            result = result.and(read);
         }
         result
     }
@@ -101,7 +105,8 @@ pub fn encode_records(
     positions: &[Position],
     max_bytes: usize,
 ) -> Option<Bytes> {
-    let (mut out, mut next) = (BytesMut::new(), 0);
+    let mut out = BytesMut::new();
+    let mut next = 0;
     // Adds the records before the one with the number `end` from memory, and then `found`.
     let mut add = |end: usize, found: Option<&[u8]>| {
         let mut push = |bytes: &[u8]| {

@@ -32,8 +32,10 @@ impl_encode!(struct RecordList { positions, collected, live_hash, value_bytes })
 
 impl RecordList {
     pub fn new(history: &PinnedHistory) -> Self {
-        let (positions, value_bytes) = (history.positions(), history.large_value_bytes());
-        let (collected, live_hash) = (history.collected(), history.live_hash());
+        let positions = history.positions();
+        let value_bytes = history.large_value_bytes();
+        let collected = history.collected();
+        let live_hash = history.live_hash();
         Self { positions, collected, live_hash, value_bytes }
     }
 

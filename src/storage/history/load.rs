@@ -108,7 +108,9 @@ impl FileLoader {
     fn open(claim: Arc<FileClaim>, entry: HistoryFileEntry) -> Result<Self> {
         let file = claim.open()?;
         let file_bytes = file.size().map_err(io_context("measure", &claim.path))?;
-        let (spans, index, damage) = (entry.spans().into_iter(), Vec::new(), Vec::new());
+        let spans = entry.spans().into_iter();
+        let index = Vec::new();
+        let damage = Vec::new();
         Ok(Self { claim, file, file_bytes, entry, spans, index, damage })
     }
 
@@ -142,7 +144,8 @@ impl FileLoader {
         // If this read fails, the values stay on the disk, and later reads find the damaged block.
         let blocks =
             needs_values.then(|| self.claim.read(&*self.file, &span.blocks).ok()).flatten();
-        let (mut items, mut offset) = (frame_items(stubs).peekable(), span.blocks.start);
+        let mut items = frame_items(stubs).peekable();
+        let mut offset = span.blocks.start;
         while let Some(item) = items.next() {
             let end = block_length(item).map(|len| offset + u64::from(len));
             let end = end.filter(|end| (offset + 1..=span.blocks.end).contains(end));

@@ -95,9 +95,11 @@ impl HistoryStore {
         budget: u64,
     ) -> Result<Mvcc> {
         self.format().raise(header.format);
-        let (entries, list) = (list::read_entries(sections)?, list::read_records(sections)?);
+        let entries = list::read_entries(sections)?;
+        let list = list::read_records(sections)?;
         let mvcc = load::load(&self.dir, header, entries, &list, &mut |_| true, budget)?;
-        let (found, listed) = (mvcc.stats().versions as u64, list.positions.len());
+        let found = mvcc.stats().versions as u64;
+        let listed = list.positions.len();
         if found != listed {
             let dir = self.dir.dir.display();
             let text = format!("the history files in {dir} have {found} of {listed} records");

@@ -54,7 +54,8 @@ pub(super) fn save(
     history: PinnedHistory,
     pause: Pause<'_>,
 ) -> Result<HistoryFiles> {
-    let (mut old, unsaved) = (old_files(&history), unsaved_positions(&history));
+    let mut old = old_files(&history);
+    let unsaved = unsaved_positions(&history);
     let appended_bytes = history.size_in(&unsaved);
     // The stubs make a file about a quarter larger than its records.
     let free = dir.free_bytes().saturating_sub(appended_bytes / 4 * 5);
@@ -64,12 +65,14 @@ pub(super) fn save(
         let positions = run[0].positions.start..run[run.len() - 1].positions.end;
         (run, run[0].is_selected.then(|| history.part(positions)))
     });
-    let (runs, unsaved, revision) =
-        (Vec::from_iter(runs), history.part(unsaved), history.revision());
+    let runs = Vec::from_iter(runs);
+    let unsaved = history.part(unsaved);
+    let revision = history.revision();
     drop(history);
 
     let appended = write(dir, unsaved, pause)?;
-    let (mut files, mut is_rewrite_overdue) = (Vec::new(), false);
+    let mut files = Vec::new();
+    let mut is_rewrite_overdue = false;
     for (run, selected) in runs {
         match selected.map(|part| write(dir, part, pause)) {
             Some(Ok(rewritten)) => files.extend(rewritten),
@@ -146,7 +149,8 @@ fn select_rewrites(old: &mut [OldFile], mut budget: u64, mut room: u64) {
         old.is_selected =
             old.file.is_damaged() || (is_worthwhile && budget > 0 && old.live_bytes <= room);
         let bytes = if old.is_selected { old.live_bytes } else { 0 };
-        (budget, room) = (budget.saturating_sub(bytes), room.saturating_sub(bytes));
+        budget = budget.saturating_sub(bytes);
+        room = room.saturating_sub(bytes);
     }
 
     let live_bytes = |files: &[OldFile]| files.iter().map(|old| old.live_bytes).sum::<u64>();

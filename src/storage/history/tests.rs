@@ -87,7 +87,8 @@ impl SavedStore {
     }
 
     fn header(&self) -> SnapshotHeader {
-        let (revision, compacted) = (self.mvcc.revision(), self.mvcc.compacted());
+        let revision = self.mvcc.revision();
+        let compacted = self.mvcc.compacted();
         SnapshotHeader { revision, compacted, ..test_header(self.index, 1) }
     }
 
@@ -173,9 +174,12 @@ proptest! {
         changes in prop::collection::vec(store_change(), 1..40),
         (missed, seed, budget) in (0..40_usize, any::<u64>(), prop_oneof![Just(0), Just(u64::MAX)]),
     ) {
-        let (mut leader, mut follower) = (SavedStore::new(), SavedStore::new());
-        let (mut model, mut rng) = (SavedStore::new(), SimRng::new(Seed::new(seed)));
-        let (common, mut earlier) = (changes.len().saturating_sub(missed), None);
+        let mut leader = SavedStore::new();
+        let mut follower = SavedStore::new();
+        let mut model = SavedStore::new();
+        let mut rng = SimRng::new(Seed::new(seed));
+        let common = changes.len().saturating_sub(missed);
+        let mut earlier = None;
         for (nth, next) in changes.iter().enumerate() {
             change(&mut leader, next, &mut rng);
             match *next {
@@ -215,7 +219,8 @@ proptest! {
 /// DUR-27.
 #[test]
 fn a_follower_fetches_only_what_it_has_missed() {
-    let (mut leader, mut follower) = (SavedStore::new(), SavedStore::new());
+    let mut leader = SavedStore::new();
+    let mut follower = SavedStore::new();
     leader.put(0..1000, 200);
     // Half of the follower's records are only in its memory.
     follower.put(0..500, 200);
@@ -246,7 +251,8 @@ fn a_key_whose_tombstone_only_the_follower_has_freed_stays_deleted() {
 
 #[test]
 fn a_value_that_the_sender_has_lost_is_damage_on_the_receiver() {
-    let (mut leader, follower) = (SavedStore::new(), SavedStore::new());
+    let mut leader = SavedStore::new();
+    let follower = SavedStore::new();
     leader.put(0..12, 300);
     leader.snapshot().unwrap();
     leader.disk.edit(&history_paths(&leader.disk)[0], |bytes| bytes[200] ^= 1).unwrap();
@@ -257,7 +263,8 @@ fn a_value_that_the_sender_has_lost_is_damage_on_the_receiver() {
 
 #[test]
 fn a_follower_with_other_records_is_noticed() {
-    let (mut leader, mut follower) = (SavedStore::new(), SavedStore::new());
+    let mut leader = SavedStore::new();
+    let mut follower = SavedStore::new();
     leader.put(0..5, 200);
     follower.put(0..4, 201);
     leader.snapshot().unwrap();
@@ -282,8 +289,11 @@ fn store_before_a_rewrite() -> SavedStore {
 #[test]
 fn a_failure_at_any_operation_of_a_rewrite_loses_nothing() {
     let mut store = store_before_a_rewrite();
-    let (old, new) = (contents(&restore(&store.disk, 0).unwrap()), contents(&store.mvcc));
-    let (old, new, before) = (old.unwrap(), new.unwrap(), store.disk.counters().operations);
+    let old = contents(&restore(&store.disk, 0).unwrap());
+    let new = contents(&store.mvcc);
+    let old = old.unwrap();
+    let new = new.unwrap();
+    let before = store.disk.counters().operations;
     (0..2).for_each(|_| store.snapshot().unwrap());
     assert_eq!((store.ids(), history_paths(&store.disk).len()), (vec![5, 3, 4], 3));
     for at in 0..store.disk.counters().operations - before {
@@ -304,7 +314,8 @@ fn a_full_disk_postpones_a_rewrite_but_not_its_snapshot() {
     let mut rewritten = BTreeSet::new();
     for room in (0..40_000).step_by(1000) {
         let mut store = store_before_a_rewrite();
-        let (expected, used) = (contents(&store.mvcc).unwrap(), store.disk.used());
+        let expected = contents(&store.mvcc).unwrap();
+        let used = store.disk.used();
         store.disk.set_capacity(Some(used + room));
         match store.snapshot() {
             Ok(()) => drop(rewritten.insert(!store.ids().contains(&1))),
@@ -321,7 +332,8 @@ fn a_full_disk_postpones_a_rewrite_but_not_its_snapshot() {
 #[test]
 fn a_file_stays_while_a_reader_or_a_snapshot_needs_it() {
     let mut store = store_before_a_rewrite();
-    let (pinned, first) = (store.mvcc.pin_history(), history_paths(&store.disk).remove(0));
+    let pinned = store.mvcc.pin_history();
+    let first = history_paths(&store.disk).remove(0);
     (0..3).for_each(|_| store.snapshot().unwrap());
     assert!(history_paths(&store.disk).contains(&first) && !store.ids().contains(&1));
     assert!(pinned.whole(pinned.records()).all(|record| record.is_ok()));
@@ -377,7 +389,8 @@ fn a_restore_keeps_the_newest_values_within_the_budget() {
 
 /// Reads each value alone, and returns the keys for which that fails.
 fn unreadable_keys(mvcc: &Mvcc, expected: &Contents) -> usize {
-    let (history, files) = (mvcc.pin_history(), mvcc.files().unwrap());
+    let history = mvcc.pin_history();
+    let files = mvcc.files().unwrap();
     let fails = |(record, expected): &(&Record, &Vec<u8>)| {
         let mut records = [Record::clone(record)];
         let is_read = files.read(&mut records, ReadPattern::Random).is_ok();
@@ -392,7 +405,8 @@ fn any_changed_byte_is_found_and_costs_at_most_one_block() {
     let mut store = SavedStore::new();
     store.put(0..12, 300);
     store.snapshot().unwrap();
-    let (expected, path) = (contents(&store.mvcc).unwrap(), history_paths(&store.disk).remove(0));
+    let expected = contents(&store.mvcc).unwrap();
+    let path = history_paths(&store.disk).remove(0);
     for at in (0..history_bytes(&store.disk)).step_by(3) {
         let disk = store.disk.fork();
         disk.edit(&path, |bytes| bytes[at] ^= 1 << (at % 8)).unwrap();
@@ -409,7 +423,8 @@ fn a_missing_or_truncated_file_is_damage_and_not_an_empty_range() {
     let mut store = SavedStore::new();
     store.put(0..12, 300);
     store.snapshot().unwrap();
-    let (expected, path) = (contents(&store.mvcc).unwrap(), history_paths(&store.disk).remove(0));
+    let expected = contents(&store.mvcc).unwrap();
+    let path = history_paths(&store.disk).remove(0);
     let restore_after = |damage: &dyn Fn(&MemoryDisk, &Path)| {
         let disk = store.disk.fork();
         damage(&disk, &path);

@@ -58,7 +58,8 @@ fn verify_file(
     sink: &mut DamageSink<'_>,
 ) -> Result<()> {
     let claim = history.dir.claim(entry.id);
-    let (file, path) = (claim.open()?, &*claim.path);
+    let file = claim.open()?;
+    let path = &*claim.path;
     let size = file.size().map_err(io_context("measure", path))?;
     // The header has no checksum, so an unknown format is damage too.
     let header = claim.read(&*file, &(0..FILE_HEADER_BYTES));

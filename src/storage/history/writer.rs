@@ -136,7 +136,8 @@ impl UnfinishedFile {
         let (claim, file) = dir.create()?;
         let header = file_header::encode(MAGIC, dir.format.get());
         file.write_at(0, &header).map_err(io_context("write", &claim.path))?;
-        let (end, groups) = (Position::default(), Vec::new());
+        let end = Position::default();
+        let groups = Vec::new();
         let salt = claim.id.wrapping_add(first.digest());
         let entry = HistoryFileEntry { id: claim.id, salt, end, record_bytes: 0, groups };
         Ok(Self { claim, file, entry, index: Vec::new(), offset: FILE_HEADER_BYTES })

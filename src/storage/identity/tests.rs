@@ -21,7 +21,8 @@ proptest! {
             incarnation: Incarnation::new(incarnation),
             boot,
         };
-        let (disk, dir) = (MemoryDisk::new(), Path::new(""));
+        let disk = MemoryDisk::new();
+        let dir = Path::new("");
         let identity = IdentityFile { format: Format::FIRST, owner, name };
         write(&disk, dir, &identity).unwrap();
         prop_assert_eq!(read(&disk, dir).unwrap(), Some(identity));

@@ -6,7 +6,8 @@ use proptest::prelude::*;
 
 #[test]
 fn tells_torn_from_damaged() {
-    let (owner, at) = (SectorOwner { file: 5, tag: 7 }, 4096);
+    let owner = SectorOwner { file: 5, tag: 7 };
+    let at = 4096;
     let sector = encode(b"content", 9, owner, at);
     assert_eq!((synced_end(&sector), content(&sector).len()), (9, CONTENT_BYTES));
     assert_eq!(status(&sector, owner, at), SectorStatus::Valid);
@@ -34,7 +35,9 @@ proptest! {
     ) {
         let owner = SectorOwner { file: 3, tag: 9 };
         let mut writer = SectorWriter::new(4096, owner, &[]);
-        let (mut file, mut stream, mut durable) = (vec![0; 4096], Vec::new(), 4096);
+        let mut file = vec![0; 4096];
+        let mut stream = Vec::new();
+        let mut durable = 4096;
         for (piece, sync) in &pieces {
             writer.put(piece);
             stream.extend_from_slice(piece);

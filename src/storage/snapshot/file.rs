@@ -66,7 +66,8 @@ pub(super) fn write(
     header: &SnapshotHeader,
     sections: impl Iterator<Item = Result<Section>>,
 ) -> Result<SnapshotDigest> {
-    let (mut written, mut synced) = (0_u64, 0_u64);
+    let mut written = 0_u64;
+    let mut synced = 0_u64;
     let digest = encode(header, sections, |bytes| {
         file.write_at(written, bytes).map_err(io_context("write", path))?;
         written += bytes.len() as u64;
@@ -86,7 +87,8 @@ pub fn encode(
     sections: impl Iterator<Item = Result<Section>>,
     sink: impl FnMut(&[u8]) -> Result<()>,
 ) -> Result<SnapshotDigest> {
-    let (buf, hash) = (BytesMut::new(), XxHash3_64::new());
+    let buf = BytesMut::new();
+    let hash = XxHash3_64::new();
     let mut out = SnapshotWriter { sink, buf, written: 0, hash };
     let mut crc = put_header(&mut out.buf, header);
     let mut count: u64 = 0;

@@ -64,7 +64,8 @@ impl IncomingSnapshot {
                 (path, 0)
             }
         };
-        let (inner, verified_header) = (Arc::clone(inner), None);
+        let inner = Arc::clone(inner);
+        let verified_header = None;
         Ok(Self {
             inner,
             id,
@@ -136,7 +137,8 @@ impl IncomingSnapshot {
         sections: impl Iterator<Item = Result<Section>>,
     ) -> Result<SnapshotInfo> {
         let header = self.verified_header.clone().expect("the file was checked");
-        let (vfs, path) = (&*self.inner.vfs, self.inner.temp_path(self.id.position(), "staged"));
+        let vfs = &*self.inner.vfs;
+        let path = self.inner.temp_path(self.id.position(), "staged");
         let new = vfs.open(&path, OpenMode::Create).map_err(io_context("create", &path))?;
         let written = file::write(&*new, &path, &header, sections);
         drop(new);
@@ -183,7 +185,8 @@ impl IncomingSnapshot {
         let Some(header) = &self.verified_header else {
             return Err(Error::invalid("a snapshot must be checked with `finish` before `adopt`"));
         };
-        let (format, metadata) = (header.format, header.metadata.clone());
+        let format = header.format;
+        let metadata = header.metadata.clone();
         let key = metadata.position();
         if !self.is_finished {
             let path = self.inner.path(key);

@@ -124,7 +124,8 @@ pub(super) enum SnapshotMatch {
 impl SnapshotStore {
     /// Creates the store without reading any file.
     pub(super) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf, max_snapshots: usize) -> Self {
-        let (max_snapshots, state) = (max_snapshots.max(1), Mutex::default());
+        let max_snapshots = max_snapshots.max(1);
+        let state = Mutex::default();
         let history = HistoryStore::new(Arc::clone(&vfs), dir.clone());
         Self { inner: Arc::new(SnapshotDir { vfs, dir, max_snapshots, state }), history }
     }
@@ -208,8 +209,9 @@ impl SnapshotStore {
     ) -> Result<Option<SnapshotInfo>> {
         let inner = &*self.inner;
         let mut chosen = None;
-        let (mut infos, mut not_installed, mut damaged_files) =
-            (VecMap::new(), Vec::new(), Vec::new());
+        let mut infos = VecMap::new();
+        let mut not_installed = Vec::new();
+        let mut damaged_files = Vec::new();
         for key in self.file_keys()?.into_iter().rev() {
             let path = inner.path(key);
             if match_snapshot(key) == SnapshotMatch::NotInLog {
@@ -260,7 +262,8 @@ impl SnapshotStore {
     ) -> Result<SnapshotInfo> {
         let inner = &*self.inner;
         let key = header.metadata.position();
-        let (temp, path) = (inner.temp_path(key, "tmp"), inner.path(key));
+        let temp = inner.temp_path(key, "tmp");
+        let path = inner.path(key);
         let info = write(&*inner.vfs, &temp, &path, header, sections).inspect_err(|_| {
             // The name may exist without being durable. Nothing else would remove that file.
             if !inner.state.lock().infos.contains_key(&key) {
@@ -394,7 +397,8 @@ impl SnapshotDir {
 
     /// Checks the header of a snapshot. The rest is checked when the snapshot is read.
     fn check(&self, key: LogPosition) -> Result<SnapshotInfo> {
-        let ((header, _), path) = (self.open(key)?, self.path(key));
+        let (header, _) = self.open(key)?;
+        let path = self.path(key);
         let file = self.vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
         Ok(SnapshotInfo::new(header, file::read_trailer(&*file, &path)?))
     }

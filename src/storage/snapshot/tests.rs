@@ -12,7 +12,8 @@ use crate::test_effort::proptest_cases;
 
 /// Reads a file with these bytes as a snapshot, to its end.
 fn read(bytes: &[u8]) -> Result<(SnapshotHeader, Vec<Section>)> {
-    let (memory, path) = (MemoryDisk::new(), Path::new("file"));
+    let memory = MemoryDisk::new();
+    let path = Path::new("file");
     let file = memory.open(path, OpenMode::Create).unwrap();
     file.write_at(0, bytes).unwrap();
     let (header, sections) = file::open(file, path)?;
@@ -45,7 +46,8 @@ fn changed_bits_and_truncation_are_detected() {
 /// complete, and the next save succeeds.
 #[test]
 fn save_replaces_the_file_completely_or_not_at_all() {
-    let (path, temp) = (Path::new("backup"), Path::new("backup.part"));
+    let path = Path::new("backup");
+    let temp = Path::new("backup.part");
     let save = |memory: &MemoryDisk, index| {
         super::save(memory, temp, path, &test_header(index, 1), sections(index))
     };

@@ -86,7 +86,8 @@ impl StoppedDirs {
         let (found, identity_error) = match identity::read(&vfs, &data_dir) {
             Ok(Some(found)) if found.owner.boot == 0 => return Err(no_data()),
             Ok(Some(found)) => {
-                let (path, offset) = (data_dir.join(IDENTITY_FILE), SECTOR_BYTES as u64);
+                let path = data_dir.join(IDENTITY_FILE);
+                let offset = SECTOR_BYTES as u64;
                 let error = || corrupt_error(&path, offset, "checksum mismatch in the name");
                 let error = found.name.is_none().then(error);
                 (Some(found), error)
@@ -134,15 +135,18 @@ impl StoppedDirs {
 
     /// Reads the whole log without keeping entries, and reports the damage between its runs.
     pub fn log_runs(&self, sink: &mut DamageSink<'_>) -> Result<Vec<LogRun>> {
-        let (vfs, dir) = (&*self.vfs, &self.wal_dir);
-        let (mut unread, mut runs) = (UnreadLog::whole(vfs, dir)?, Vec::new());
+        let vfs = &*self.vfs;
+        let dir = &self.wal_dir;
+        let mut unread = UnreadLog::whole(vfs, dir)?;
+        let mut runs = Vec::new();
         let Some(owner) = self.owner.filter(|_| !unread.segments.is_empty()) else {
             let text =
                 "it has no readable log segment: if the log is elsewhere, name its directory";
             return sink.report(dir, Error::corrupt(text)).map(|()| runs);
         };
         while !unread.segments.is_empty() {
-            let (start, all) = (unread.clone(), Index::new(u64::MAX));
+            let start = unread.clone();
+            let all = Index::new(u64::MAX);
             let (log, error) = wal::recover_prefix(vfs, dir, &owner, &mut unread, all, &mut drop);
             let opened = start.segments.len() - unread.segments.len();
             // A segment has only one tail.
@@ -165,7 +169,8 @@ impl StoppedDirs {
         covered: Index,
         pass_on: &mut dyn FnMut(Vec<Entry>),
     ) -> Result<Vec<Entry>> {
-        let (owner, unread) = (self.owner.expect("a run has an owner"), &mut run.start.clone());
+        let owner = self.owner.expect("a run has an owner");
+        let unread = &mut run.start.clone();
         match wal::recover_prefix(&*self.vfs, &self.wal_dir, &owner, unread, covered, pass_on) {
             (_, Some(error)) if !run.is_cut_by_damage || !is_damage(&error) => Err(error),
             (log, _) => Ok(log.map(|log| log.entries).unwrap_or_default()),
@@ -200,7 +205,8 @@ impl StoppedDirs {
     /// Checks all files. Returns the history files that no readable snapshot lists.
     pub fn verify(&self, sink: &mut DamageSink<'_>) -> Result<Vec<PathBuf>> {
         self.check_identity(sink)?;
-        let (mut listed, files) = (ListedFiles::default(), self.snapshot_files()?);
+        let mut listed = ListedFiles::default();
+        let files = self.snapshot_files()?;
         if let Some(run) = self.verify_log(sink)? {
             self.check_log_end(&run, sink)?;
             if run.genesis().is_none() && !files.iter().any(|(key, _)| run.continues(*key)) {

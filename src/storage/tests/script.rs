@@ -41,7 +41,8 @@ struct StorageScriptRunner {
 }
 
 fn run(path: &Path) {
-    let (memory, options) = (MemoryDisk::new(), options(Path::new("data")));
+    let memory = MemoryDisk::new();
+    let options = options(Path::new("data"));
     memory.record();
     let mut runner = StorageScriptRunner { memory, options, opened: None, incoming: None };
     goldenscript::run(&mut runner, path).unwrap();
@@ -117,7 +118,8 @@ impl StorageScriptRunner {
         Ok(match name {
             "open" => self.open(args)?,
             "close" => {
-                (self.opened, self.incoming) = (None, None);
+                self.opened = None;
+                self.incoming = None;
                 Ok(String::new())
             }
             "kill" | "crash" | "fail" | "stop" | "full" => self.inject_fault(name, args)?,
@@ -186,7 +188,8 @@ impl StorageScriptRunner {
             "append" => {
                 let range = args.next_pos().ok_or("missing range of entries")?;
                 let (first, last) = range.split_once("..").unwrap_or((range, range));
-                let (term, len) = (key_arg(args, "term", 1)?, key_arg(args, "len", 20)?);
+                let term = key_arg(args, "term", 1)?;
+                let len = key_arg(args, "len", 20)?;
                 let indexes = first.parse::<u64>()?..=last.parse()?;
                 let entries: Vec<Entry> = indexes.map(|index| entry(index, term, len)).collect();
                 wal.prepare(0).and_then(|_| wal.append(&entries, None))
@@ -214,7 +217,8 @@ impl StorageScriptRunner {
         let snapshots = self.opened()?.snapshots.clone();
         Ok(match name {
             "write" => {
-                let (index, term) = (positional_arg(args)?, key_arg(args, "term", 1)?);
+                let index = positional_arg(args)?;
+                let term = key_arg(args, "term", 1)?;
                 snapshots
                     .write(&test_header(index, term), sections(index))
                     .map(|info| describe(&info))
@@ -252,12 +256,14 @@ impl StorageScriptRunner {
         snapshots: &SnapshotStore,
         args: &mut ArgumentConsumer<'_>,
     ) -> StorageScriptResult<Result<String>> {
-        let (index, term) = (positional_arg(args)?, key_arg(args, "term", 1)?);
+        let index = positional_arg(args)?;
+        let term = key_arg(args, "term", 1)?;
         let sender = open_in(&MemoryDisk::new())?.snapshots;
         let info = sender.write(&test_header(index, term), sections(index))?;
         let upto = key_arg(args, "upto", info.file_bytes)?;
         let hash = key_arg(args, "hash", info.hash)?;
-        let (index, term) = (Index::new(index), Term::new(term));
+        let index = Index::new(index);
+        let term = Term::new(term);
         self.incoming = None;
         let mut incoming = match snapshots.receive(SnapshotFileId {
             index,
@@ -298,7 +304,8 @@ impl StorageScriptRunner {
                 self.memory.set_capacity(left.map(|left| self.memory.used() + left));
             }
             _ => {
-                (self.opened, self.incoming) = (None, None);
+                self.opened = None;
+                self.incoming = None;
                 match args.take_key("seed") {
                     Some(seed) => self.memory.crash(&mut SimRng::new(Seed::new(seed.parse()?))),
                     None if name == "kill" => self.memory.kill(),

@@ -193,8 +193,9 @@ impl Wal {
         for path in spares {
             files.extend(SpareFile::read(&*config.vfs, path)?);
         }
-        let (sequence, chain, spare) =
-            (recovered.next_sequence, recovered.previous_chain, files.pop());
+        let sequence = recovered.next_sequence;
+        let chain = recovered.previous_chain;
+        let spare = files.pop();
         let next = ClosedSegment::create(&config, &state, sequence, chain, spare.as_ref(), false)?;
         sync_dir(&config)?;
         let mut sealed = VecDeque::from(std::mem::take(&mut recovered.sealed));
@@ -217,7 +218,8 @@ impl Wal {
         current: Segment,
         state: WalState,
     ) -> Self {
-        let (spares, pending) = (Vec::new(), state.clone());
+        let spares = Vec::new();
+        let pending = state.clone();
         Self {
             config,
             sealed,
@@ -262,7 +264,8 @@ impl Wal {
         self.run_unless_failed(|wal| {
             wal.check_prepared()?;
             if metadata.index <= wal.pending.log_start.metadata.index {
-                let (new, old) = (metadata.index, wal.pending.log_start.metadata.index);
+                let new = metadata.index;
+                let old = wal.pending.log_start.metadata.index;
                 return Err(misuse_error(format!("log start {new} is not after {old}")));
             }
             let log_start = LogStart { metadata: metadata.clone(), is_genesis: false };
@@ -351,7 +354,8 @@ impl Wal {
 
     /// Turns a released segment into a spare file, or removes it.
     fn recycle(&mut self, released: &ClosedSegment) -> Result<()> {
-        let (vfs, path) = (&*self.config.vfs, &released.path);
+        let vfs = &*self.config.vfs;
+        let path = &released.path;
         if self.spares.len() < MAX_SPARES && !self.is_low_on_space {
             let spare = path.with_extension("spare");
             vfs.rename(path, &spare).map_err(io_context("rename", path))?;
@@ -385,13 +389,15 @@ impl Wal {
             if self.current.position() < max_bytes || !self.is_synced() {
                 return Ok(true);
             }
-            let ((sequence, chain), spare) = (self.current.next(), self.spares.last());
+            let (sequence, chain) = self.current.next();
+            let spare = self.spares.last();
             let created =
                 ClosedSegment::create(&self.config, &self.synced, sequence, chain, spare, true);
             let Some(created) = unless_exhausted(created)? else { return Ok(true) };
             let is_reused = self.spares.pop().is_some();
             self.reused_files += u64::from(is_reused);
-            (self.next, self.has_unsynced_names) = (Some(created), true);
+            self.next = Some(created);
+            self.has_unsynced_names = true;
         }
         if !self.sync_names()? {
             return Ok(false);
@@ -420,10 +426,12 @@ impl Wal {
     }
 
     fn check_entries(&self, entries: &[Entry]) -> Result<()> {
-        let (mut last, floor) = (self.pending.last, self.pending.log_start.metadata.index);
+        let mut last = self.pending.last;
+        let floor = self.pending.log_start.metadata.index;
         for entry in entries {
             if entry.index > last.index.next() || entry.index <= floor {
-                let (index, last) = (entry.index, last.index);
+                let index = entry.index;
+                let last = last.index;
                 return Err(misuse_error(format!(
                     "entry {index} follows neither the log start {floor} nor the last entry {last}"
                 )));

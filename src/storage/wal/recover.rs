@@ -155,7 +155,8 @@ fn read_segments(
         let follows = previous.map_or(Ok(()), |previous| log.check_link(previous, &header));
         follows.map_err(|cause| corrupt_error(&path, 0, cause))?;
         let mut scan = SegmentScanner::new(&*file, &path, header);
-        let (is_first, mut position) = (previous.is_none(), 0);
+        let is_first = previous.is_none();
+        let mut position = 0;
         if let Some(tail) = tail.take() {
             position = PREAMBLE_RECORDS;
             scan.skip_to(&tail, position)?;

@@ -156,10 +156,13 @@ impl<'a> SegmentScanner<'a> {
 
     /// Moves to the tail of a damaged segment, and counts `records` records as read.
     pub(super) fn skip_to(&mut self, tail: &IntactTail, records: u64) -> Result<()> {
-        (self.content_position, self.chain, self.records) =
-            (tail.content_position, tail.chain, records);
+        self.content_position = tail.content_position;
+        self.chain = tail.chain;
+        self.records = records;
         let sector = sector::start_of(self.offset());
-        (self.next_sector, self.synced_end, self.unconfirmed_from) = (sector, sector, sector);
+        self.next_sector = sector;
+        self.synced_end = sector;
+        self.unconfirmed_from = sector;
         let skipped = usize::try_from(self.offset() - sector).expect("an offset within a sector");
         if self.fill(skipped)? {
             self.stream.advance(skipped);
@@ -233,7 +236,8 @@ impl<'a> SegmentScanner<'a> {
         self.unconfirmed.truncate(complete_bytes);
         let Some(partial) = partial.filter(|_| used_bytes > 0) else { return Vec::new() };
         let content = &partial[..used_bytes];
-        let (synced_end, owner) = (sector::synced_end(&partial), self.header.sector_owner());
+        let synced_end = sector::synced_end(&partial);
+        let owner = self.header.sector_owner();
         self.unconfirmed.extend(sector::encode(content, synced_end, owner, last));
         content.to_vec()
     }

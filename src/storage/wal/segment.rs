@@ -144,8 +144,8 @@ impl SegmentHeader {
 
     /// Fails if the file has lost a part of its durable length.
     pub(super) fn check_length(&self, file: &dyn VfsFile, path: &Path) -> Result<()> {
-        let (size, expected) =
-            (file.size().map_err(io_context("measure", path))?, self.synced_length);
+        let size = file.size().map_err(io_context("measure", path))?;
+        let expected = self.synced_length;
         if size < expected {
             let cause = format!("truncated file: {size} bytes (expected at least {expected})");
             return Err(corrupt_error(path, size, cause));
@@ -261,7 +261,9 @@ impl ClosedSegment {
     }
 
     fn empty(path: PathBuf, header: SegmentHeader) -> Self {
-        let (end, partial, highest) = (RECORDS_OFFSET, Vec::new(), Index::default());
+        let end = RECORDS_OFFSET;
+        let partial = Vec::new();
+        let highest = Index::default();
         Self { path, header, end, partial, chain: header.seed, highest }
     }
 

@@ -59,7 +59,9 @@ fn search_segment(
     visit_sectors(file, path, header, |_, sector| {
         synced_end = synced_end.max(sector.map_or(0, sector::synced_end));
     })?;
-    let (mut content, mut start, mut has_ended) = (BytesMut::new(), 0, false);
+    let mut content = BytesMut::new();
+    let mut start = 0;
+    let mut has_ended = false;
     visit_sectors(file, path, header, |offset, sector| match sector {
         Some(sector) if !has_ended => content.extend_from_slice(sector::content(sector)),
         None if offset < sector::start_of(synced_end) => {
@@ -98,13 +100,16 @@ fn visit_sectors(
 fn search_content(content: &Bytes, start: u64, synced: u64) -> Option<IntactTail> {
     let mut candidate = 0;
     while candidate < content.len() {
-        let (mut next, mut tail, mut is_genuine) = (candidate + ALIGN_BYTES, None, false);
+        let mut next = candidate + ALIGN_BYTES;
+        let mut tail = None;
+        let mut is_genuine = false;
         for (span, record, chain) in records_after(content, candidate) {
             is_genuine |= start + span.start as u64 == synced;
             let content_position = start + span.end as u64;
             let after =
                 position(&record).map(|floor| IntactTail { floor, chain, content_position });
-            (next, tail) = (span.end, tail.or(after));
+            next = span.end;
+            tail = tail.or(after);
         }
         if is_genuine {
             return tail;
@@ -141,7 +146,8 @@ fn position(record: &WalRecord) -> Option<LogPosition> {
 
 /// Converts an offset in the file to the number of content bytes before it.
 fn content_position(offset: u64) -> u64 {
-    let (offset, sector) = (offset - RECORDS_OFFSET, SECTOR_BYTES as u64);
+    let offset = offset - RECORDS_OFFSET;
+    let sector = SECTOR_BYTES as u64;
     offset / sector * CONTENT_BYTES as u64 + offset % sector
 }
 
@@ -155,10 +161,13 @@ mod tests {
     /// Returns a chain of entries from `first` on, and the position of each of them.
     fn chain(seed: u32, first: u64, values: &[&[u8]]) -> (Bytes, Vec<u64>) {
         let mut out = SectorWriter::new(RECORDS_OFFSET, SectorOwner::default(), &[]);
-        let (mut chain, mut positions) = (seed, Vec::new());
+        let mut chain = seed;
+        let mut positions = Vec::new();
         for (value, index) in values.iter().zip(first..) {
             positions.push(content_position(out.position()));
-            let (index, term, data) = (Index::new(index), Term::new(1), value.to_vec().into());
+            let index = Index::new(index);
+            let term = Term::new(1);
+            let data = value.to_vec().into();
             chain = record::put_entry(
                 &mut out,
                 chain,

@@ -36,7 +36,8 @@ pub(in crate::storage) fn verify_sectors(
         Ok(opened) => opened,
         Err(error) => return sink.report(&path, error),
     };
-    let (mut window, mut follows_damage) = (vec![0; WINDOW_BYTES], false);
+    let mut window = vec![0; WINDOW_BYTES];
+    let mut follows_damage = false;
     for start in (SECTOR_BYTES as u64..size).step_by(WINDOW_BYTES) {
         let read = sink.read(&*file, &path, start, &mut window)?.unwrap_or(0);
         let sectors = window[..read].as_chunks::<SECTOR_BYTES>().0;

@@ -24,7 +24,8 @@ fn idle_group(count: u64) -> (WatchGroup, Vec<Arc<WatcherSlot>>) {
 fn a_watcher_that_is_idle_again_waits_for_the_next_round() {
     let (group, slots) = idle_group(50);
     assert!(group.record_change(rev(2)));
-    let (mut notified, mut round) = (Vec::new(), NotifyRound::default());
+    let mut notified = Vec::new();
+    let mut round = NotifyRound::default();
     for now in 3..=12 {
         let mut taken = Vec::new();
         assert!(group.take_idle(&mut round, 5, &mut taken));
@@ -38,7 +39,8 @@ fn a_watcher_that_is_idle_again_waits_for_the_next_round() {
     }
     notified.sort_unstable();
     assert_eq!(notified, (0..50).collect::<Vec<_>>(), "each watcher is notified once");
-    let (mut again, mut more) = (Vec::new(), true);
+    let mut again = Vec::new();
+    let mut more = true;
     while more {
         again.clear();
         more = group.take_idle(&mut round, 7, &mut again);
@@ -66,7 +68,8 @@ fn a_watcher_of_a_future_revision_stays_idle() {
 fn a_watcher_that_leaves_does_not_disturb_the_round() {
     let (group, slots) = idle_group(9);
     assert!(group.record_change(rev(2)));
-    let (mut taken, mut round) = (Vec::new(), NotifyRound::default());
+    let mut taken = Vec::new();
+    let mut round = NotifyRound::default();
     assert!(group.take_idle(&mut round, 2, &mut taken));
     for slot in slots.iter().step_by(2) {
         group.leave(slot);

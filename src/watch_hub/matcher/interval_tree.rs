@@ -106,7 +106,8 @@ impl<T> IntervalTree<T> {
 
     /// Returns every value, in node order.
     pub(super) fn values(&self) -> impl Iterator<Item = &T> {
-        let (mut next, mut ancestors) = (self.root.as_deref(), Vec::new());
+        let mut next = self.root.as_deref();
+        let mut ancestors = Vec::new();
         iter::from_fn(move || {
             while let Some(node) = next {
                 ancestors.push(node);
@@ -166,7 +167,8 @@ impl<T> IntervalNode<T> {
         let (start, end) = range.to_wire();
         let end =
             if range.end().is_some() { IntervalEnd::Excluded(end) } else { IntervalEnd::Unbounded };
-        let (max_end, value) = (end.clone(), make());
+        let max_end = end.clone();
+        let value = make();
         Box::new(Self { start, end, value, left: None, right: None, max_end, height: 1 })
     }
 
@@ -188,8 +190,8 @@ impl<T> IntervalNode<T> {
 
     /// Restores the balance, `height` and `max_end` after a node was added or removed below.
     fn balance(self: &mut Box<Self>) {
-        let (left, right) =
-            (height(self.child(ChildSide::Left)), height(self.child(ChildSide::Right)));
+        let left = height(self.child(ChildSide::Left));
+        let right = height(self.child(ChildSide::Right));
         let higher_side = match left.cmp(&right) {
             Greater => ChildSide::Left,
             Less | Equal => ChildSide::Right,
@@ -218,7 +220,8 @@ impl<T> IntervalNode<T> {
 
     /// Computes `height` and `max_end` from the children, whose own values must be correct.
     fn update(&mut self) {
-        let (left, right) = (self.left.as_deref(), self.right.as_deref());
+        let left = self.left.as_deref();
+        let right = self.right.as_deref();
         self.height = height(left).max(height(right)) + 1;
         let below = [left, right].into_iter().flatten().map(|node| &node.max_end);
         self.max_end = below.fold(&self.end, Ord::max).clone();
@@ -300,7 +303,8 @@ fn remove<T>(subtree: &mut Subtree<T>, sort_key: &IntervalSortKey<'_>) -> Option
 /// Joins the two subtrees of a removed node.
 fn join<T>(left: Subtree<T>, mut right: Subtree<T>) -> Subtree<T> {
     let Some(mut first) = take_first(&mut right) else { return left };
-    (first.left, first.right) = (left, right);
+    first.left = left;
+    first.right = right;
     first.balance();
     Some(first)
 }

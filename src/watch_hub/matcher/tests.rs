@@ -84,7 +84,8 @@ proptest! {
     /// WAT-22, SEL-1, SEL-3: the matcher agrees with the model after any insertions and removals.
     #[test]
     fn a_key_is_in_the_ranges_that_contain_it(ops in vec(op(), 1..160)) {
-        let (mut matcher, mut model) = (Matcher::default(), MatcherModel::default());
+        let mut matcher = Matcher::default();
+        let mut model = MatcherModel::default();
         for (number, op) in ops.into_iter().enumerate() {
             match op {
                 MatcherOp::Insert(range) => {
@@ -219,7 +220,8 @@ fn an_empty_range_is_an_entry_that_no_key_matches() {
 #[test]
 fn a_key_and_an_interval_of_that_key_alone_are_two_entries() {
     let mut matcher = Matcher::default();
-    let (single, interval) = (KeyRange::key("a"), KeyRange::from("a".."a\0"));
+    let single = KeyRange::key("a");
+    let interval = KeyRange::from("a".."a\0");
     matcher.entry(&interval, || "interval");
     matcher.entry(&single, || "single");
     assert_eq!(matching(&matcher, b"a"), ["single", "interval"]);
@@ -230,7 +232,8 @@ fn a_key_and_an_interval_of_that_key_alone_are_two_entries() {
 #[test]
 fn entries_share_the_bytes_of_their_ranges() {
     let mut matcher = Matcher::default();
-    let (single, interval) = (KeyRange::key("a".repeat(99)), KeyRange::prefix("b".repeat(99)));
+    let single = KeyRange::key("a".repeat(99));
+    let interval = KeyRange::prefix("b".repeat(99));
     matcher.entry(&single, Arc::<()>::default);
     matcher.entry(&interval, Arc::<()>::default);
     let (key, _) = matcher.keys.first_key_value().unwrap();

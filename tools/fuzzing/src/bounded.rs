@@ -74,8 +74,10 @@ fn run(target: &str, function: fn(&[u8]), mutations: u64) {
 const BOUNDARY_VALUES: [u64; 8] = [0, 1, 0x7f, 0xff, 0xffff, 1 << 31, 1 << 62, u64::MAX];
 
 fn mutate(bytes: &mut Vec<u8>, others: &[(String, Vec<u8>)], rng: &mut SimRng) {
-    let (at, until) = (rng.position(bytes.len() + 1), rng.position(bytes.len() + 1));
-    let (from, to) = (at.min(until), at.max(until));
+    let at = rng.position(bytes.len() + 1);
+    let until = rng.position(bytes.len() + 1);
+    let from = at.min(until);
+    let to = at.max(until);
     match rng.below(9) {
         0 => bytes.truncate(at),
         1 => drop(bytes.drain(from..to.min(from + 64))),

@@ -210,7 +210,8 @@ fn payload(input: &mut CaseReader<'_>, step: u8) -> Bytes {
             payload.into()
         }
         _ => {
-            let (origin, command) = (origin(input), command(input, step));
+            let origin = origin(input);
+            let command = command(input, step);
             let mut payload = command.encode();
             restriction(input, step, &command).append_to(&mut payload);
             set_origin(&mut payload, &origin);
@@ -244,14 +245,17 @@ pub(super) fn restriction(input: &mut CaseReader<'_>, step: u8, command: &Comman
     let mut restriction = Restriction::default();
     if step & WITH_CLIENT != 0 && !command.is_for_members() {
         let bits = input.byte();
-        let (name, owns_all_leases) = (NAMES[usize::from(bits % 4)].into(), bits & 4 != 0);
-        let (origin, sequence) = (Index::new(input.number()), input.number());
+        let name = NAMES[usize::from(bits % 4)].into();
+        let owns_all_leases = bits & 4 != 0;
+        let origin = Index::new(input.number());
+        let sequence = input.number();
         let watermark = input.number();
         restriction.client =
             Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark });
     }
     if step & WITH_ATTRIBUTE != 0 {
-        let (key, value) = (format!("n{}", input.byte() % 6), format!("host:{}", input.byte() % 6));
+        let key = format!("n{}", input.byte() % 6);
+        let value = format!("host:{}", input.byte() % 6);
         restriction.attributes.push((key.into(), input.flag().then(|| value.into())));
     }
     if step & WITH_LEASE_KEYS != 0 {
@@ -264,7 +268,8 @@ pub(super) fn restriction(input: &mut CaseReader<'_>, step: u8, command: &Comman
 
 fn extended_put(draw: &mut StepDecoder<'_, '_>) -> Command {
     let mut put = PutCommand { ignore_value: false, ignore_lease: false, ..draw.put() };
-    let (ttl, if_absent) = (draw.input.number().min(MAX_TTL_MS), draw.input.flag());
+    let ttl = draw.input.number().min(MAX_TTL_MS);
+    let if_absent = draw.input.flag();
     if ttl > 0 {
         put.lease = LeaseId::new(0);
     }
@@ -291,7 +296,8 @@ pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
             Command::Grant { lease: draw.lease(), ttl, scope: draw.scope(), process: None }
         }
         9 => {
-            let (lease, granted_at) = (draw.lease(), granted_at(draw.input));
+            let lease = draw.lease();
+            let granted_at = granted_at(draw.input);
             Command::Revoke { lease, granted_at, scope: draw.scope() }
         }
         10 => {
@@ -302,8 +308,10 @@ pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
         11 => Command::Tick { advance: draw.input.number() },
         12 => Command::Job(job_command(&mut draw)),
         13 => {
-            let (queue, lease) = (queue(draw.input), draw.lease().max(LeaseId::new(1)));
-            let (tag, time_limit) = (u32::from(draw.input.byte() % 2), span(draw.input));
+            let queue = queue(draw.input);
+            let lease = draw.lease().max(LeaseId::new(1));
+            let tag = u32::from(draw.input.byte() % 2);
+            let time_limit = span(draw.input);
             let [max_attempts, first_backoff, max_backoff] = [(); 3].map(|()| draw.input.number());
             let [first_backoff, max_backoff] =
                 [first_backoff, max_backoff].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
@@ -325,13 +333,16 @@ pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
 /// Returns a membership or attribute command. Names and addresses come from a small set.
 fn member_command(input: &mut CaseReader<'_>) -> Command {
     let id = NodeId::new(1 + u64::from(input.byte() % 5));
-    let (name, address) = (format!("n{}", input.byte() % 6), format!("host:{}", input.byte() % 6));
-    let (index, flag) = (Index::new(input.number()), input.flag());
+    let name = format!("n{}", input.byte() % 6);
+    let address = format!("host:{}", input.byte() % 6);
+    let index = Index::new(input.number());
+    let flag = input.flag();
     let change = match input.byte() % 15 {
         kind @ (0 | 1 | 11) => {
             let replaces = flag.then_some(id);
             let proposed = (NodeId::new(index.get()), Incarnation::new(index.get() % 3));
-            let (joining, stays_learner) = ((kind == 11).then_some(proposed), false);
+            let joining = (kind == 11).then_some(proposed);
+            let stays_learner = false;
             MemberChange::Invite(InviteCommand { name, address, replaces, stays_learner, joining })
         }
         2 => MemberChange::Bind { id, incarnation: Incarnation::new(input.number()), name },
@@ -370,12 +381,15 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
 
 /// Returns a change of a job. Queues and ids come from a small set.
 fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
-    let (queue, kind) = (queue(draw.input), draw.input.byte() % 12);
+    let queue = queue(draw.input);
+    let kind = draw.input.byte() % 12;
     let id = ["", "a", "b"][draw.input.below(3)].into();
     let change = match kind {
         0..4 => {
-            let (value, priority) = (draw.value(), u16::from(draw.input.byte() % 3));
-            let (delay, id_window) = (span(draw.input), u32::from(draw.input.byte()));
+            let value = draw.value();
+            let priority = u16::from(draw.input.byte() % 3);
+            let delay = span(draw.input);
+            let id_window = u32::from(draw.input.byte());
             let max_len = draw.input.flag().then(|| draw.input.number());
             JobChange::Enqueue(NewJob { id, value, priority, delay, id_window, max_len })
         }
@@ -384,7 +398,8 @@ fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
         6 => JobChange::Clear,
         7 => JobChange::Unclaim { lease: draw.lease(), tag: u32::from(draw.input.byte() % 2) },
         _ => {
-            let (token, lease) = (Revision::new(draw.input.number()), draw.lease());
+            let token = Revision::new(draw.input.number());
+            let lease = draw.lease();
             let claim = ClaimRef { id, token, lease };
             match kind {
                 8 => JobChange::Ack(claim),

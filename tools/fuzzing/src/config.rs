@@ -125,7 +125,8 @@ fn check_limits(config: &Config) {
     assert!((least..=50_000).contains(&ticks), "an election timeout of {ticks} ticks");
     assert!(config.tick * u32::try_from(ticks).unwrap() >= config.election_timeout);
     assert!(config.request_timeout > Duration::ZERO);
-    let (append, message) = (config.max_append_bytes, config.max_message_bytes);
+    let append = config.max_append_bytes;
+    let message = config.max_message_bytes;
     assert!(append > 0 && append < message);
     assert!(config.max_request_bytes.max(append) <= config.max_received_bytes);
     assert_ne!(config.wal_dir, config.data_dir);
@@ -135,7 +136,8 @@ fn check_limits(config: &Config) {
 
 /// Checks that a node can open with the configuration, and can open again.
 fn check_opens(config: &Config) {
-    let (disk, settings) = (MemoryDisk::new(), Settings::new(config));
+    let disk = MemoryDisk::new();
+    let settings = Settings::new(config);
     let config = config.clone().vfs(Arc::new(disk.clone()));
     let [first, second] = [1, 2].map(|seed| {
         open(&config, Instant::default(), MAX_CHANGES, SecretSeed(seed)).unwrap().address

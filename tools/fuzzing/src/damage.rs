@@ -12,7 +12,8 @@ pub(super) fn damage(input: &mut CaseReader<'_>, bytes: &mut Vec<u8>) {
             bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= bit);
         }
         1 => {
-            let (len, with) = (usize::from(input.short()) % 2048, input.byte());
+            let len = usize::from(input.short()) % 2048;
+            let with = input.byte();
             bytes.iter_mut().skip(at).take(len).for_each(|byte| *byte = with);
         }
         2 => bytes.truncate(at),

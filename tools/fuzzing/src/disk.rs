@@ -22,7 +22,8 @@ pub(super) fn open(
 
 /// Returns the initial content of the directory.
 pub(super) fn bootstrap() -> Bootstrap<'static> {
-    let (node, metadata) = (VOTERS[0], genesis().metadata);
+    let node = VOTERS[0];
+    let metadata = genesis().metadata;
     let hard_state = HardState::after(&metadata);
     Bootstrap {
         cluster: CLUSTER,

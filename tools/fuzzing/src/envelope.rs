@@ -61,7 +61,8 @@ fn check_body(envelope: &Envelope, kind: u8, bytes: &[u8]) {
 
 /// Checks that a decoded body encodes to the same bytes again.
 fn check_round_trip(body: &EnvelopeBody, kind: u8, bytes: &[u8]) {
-    let (me, you) = (address(VOTERS[0]), address(VOTERS[1]));
+    let me = address(VOTERS[0]);
+    let you = address(VOTERS[1]);
     let sealed = body.seal(&you, me.node, me.incarnation);
     assert_eq!((sealed[1], &sealed[HEADER_BYTES..]), (kind, bytes), "{body:?}");
     let mut opened = Envelope::open(&me, you.node, sealed).unwrap();
@@ -129,7 +130,8 @@ mod tests {
         }
         let is_caused = |kind| kinds.keys().any(|(caused, _)| *caused == kind);
         assert!((1..=7).all(is_caused), "the cases no longer cause writes, reads and snapshots");
-        let (from, to) = (address(VOTERS[1]), address(VOTERS[0]));
+        let from = address(VOTERS[1]);
+        let to = address(VOTERS[0]);
         let envelopes = kinds.into_iter().map(|((kind, first), body)| {
             (format!("{kind}-{first}"), frame(kind, &from, to.node, to.incarnation, &body))
         });

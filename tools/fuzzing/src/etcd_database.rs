@@ -33,7 +33,8 @@ pub fn etcd_database(case: &[u8]) {
     assert!(versions.iter().map(|it| it.key.len() + it.value.len()).sum::<usize>() <= case.len());
 
     let content = DatabaseContent { head: &reader.head, members: Vec::new(), alarms: Vec::new() };
-    let (source, mut copy) = (versions.iter().cloned().map(Ok), Vec::new());
+    let source = versions.iter().cloned().map(Ok);
+    let mut copy = Vec::new();
     content.write(source.clone(), content.measure(source).unwrap(), &mut copy).unwrap();
     let mut copy = DatabaseReader::open(Cursor::new(copy)).unwrap();
     assert_eq!(copy.versions().unwrap().map(Result::unwrap).collect::<Vec<_>>(), versions);

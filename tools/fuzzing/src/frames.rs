@@ -19,7 +19,8 @@ use codec::{DecodedFrame, Hello, SearchHello, decode_frame, encode_length};
 /// Runs a case, which consists of a read size, a frame size limit, and the received bytes.
 pub fn frames(data: &[u8]) {
     let mut input = CaseReader::new(data);
-    let (piece_bytes, max_bytes) = (1 + input.below(64), usize::from(input.short()));
+    let piece_bytes = 1 + input.below(64);
+    let max_bytes = usize::from(input.short());
     let data = input.take(data.len());
     let (frames, rest) = receive(data, data.len().max(1), max_bytes);
     assert_eq!(receive(data, piece_bytes, max_bytes), (frames.clone(), rest.clone()));
@@ -41,7 +42,8 @@ pub fn frames(data: &[u8]) {
 
 /// Returns the frames, and the data that remains when the next frame is incomplete or invalid.
 fn receive(data: &[u8], piece_bytes: usize, max_bytes: usize) -> (Vec<Vec<u8>>, Vec<u8>) {
-    let (mut frames, mut buffer) = (Vec::new(), BytesMut::new());
+    let mut frames = Vec::new();
+    let mut buffer = BytesMut::new();
     let mut pieces = data.chunks(piece_bytes);
     loop {
         match decode_frame(&mut buffer, max_bytes) {

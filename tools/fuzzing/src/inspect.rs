@@ -12,7 +12,8 @@ use super::disk;
 /// Inspects the directory `data` of a disk, and each snapshot file as a backup.
 pub(super) fn inspect_all(original: &MemoryDisk) {
     // An inspection makes its paths absolute.
-    let (copy, root) = (MemoryDisk::new(), std::path::absolute(Path::new(".")).unwrap());
+    let copy = MemoryDisk::new();
+    let root = std::path::absolute(Path::new(".")).unwrap();
     for path in original.paths() {
         copy.put(&root.join(&path), &disk::read(original, &path));
     }

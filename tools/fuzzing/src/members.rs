@@ -19,7 +19,8 @@ pub(super) fn incarnation(node: NodeId) -> Incarnation {
 }
 
 pub(super) fn address(node: NodeId) -> EnvelopeAddress {
-    let (cluster, incarnation) = (CLUSTER, incarnation(node));
+    let cluster = CLUSTER;
+    let incarnation = incarnation(node);
     EnvelopeAddress {
         format: Format::FIRST,
         cluster,
@@ -38,7 +39,8 @@ pub(super) fn genesis() -> Genesis {
         learner: id == LEARNER,
         ..Member::default()
     };
-    let (voters, learners) = (VOTERS.to_vec(), vec![LEARNER]);
+    let voters = VOTERS.to_vec();
+    let learners = vec![LEARNER];
     let conf = ConfState { voters, learners, ..ConfState::default() };
     let metadata = SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf };
     let members = VOTERS.into_iter().chain([LEARNER]).map(member).collect();

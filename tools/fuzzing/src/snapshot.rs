@@ -35,7 +35,8 @@ fn opened(disk: &MemoryDisk) -> Result<OpenedStorage> {
 }
 
 fn write(opened: &OpenedStorage, snapshot: &StateSnapshot) -> SnapshotInfo {
-    let (revision, compacted) = (snapshot.revision(), snapshot.compacted());
+    let revision = snapshot.revision();
+    let compacted = snapshot.compacted();
     let head = SnapshotHeader {
         format: Format::FIRST,
         cluster: CLUSTER,
@@ -75,7 +76,8 @@ fn check_received_file(input: &mut CaseReader<'_>) {
     }
     let disk = MemoryDisk::new();
     let node = opened(&disk).unwrap();
-    let (index, term) = (Index::new(read_u64(&file, 32)), Term::new(read_u64(&file, 40)));
+    let index = Index::new(read_u64(&file, 32));
+    let term = Term::new(read_u64(&file, 40));
     let hash = read_u64(&file, file.len().saturating_sub(8));
     let key = SnapshotFileId { index, term, file_bytes: file.len() as u64, hash };
     let mut stage = node.snapshots.receive(key).unwrap();
@@ -116,9 +118,11 @@ fn check_round_trip(machine: &StateMachine) {
 fn check_damage_on_disk(input: &mut CaseReader<'_>) {
     let disk = MemoryDisk::new();
     let mut node = opened(&disk).unwrap();
-    let (mut machine, mut snapshots) = (StateMachine::new(genesis()), Vec::new());
+    let mut machine = StateMachine::new(genesis());
+    let mut snapshots = Vec::new();
     for _ in 0..2 {
-        let (mut case, mut entries) = (CaseReader::new(input.bytes()), Vec::new());
+        let mut case = CaseReader::new(input.bytes());
+        let mut entries = Vec::new();
         command::apply(&mut machine, &mut case, &mut entries);
         // Each batch fills its segment, so the next batch starts a new one.
         node.wal.append(&entries, None).unwrap();
@@ -136,7 +140,8 @@ fn check_damage_on_disk(input: &mut CaseReader<'_>) {
     drop(node);
     let files = disk::list(&disk, "data/snap");
     for (path, changes) in files.iter().rev().zip([true, input.flag()]) {
-        let (intact, mut bytes) = (disk::read(&disk, path), disk::read(&disk, path));
+        let intact = disk::read(&disk, path);
+        let mut bytes = disk::read(&disk, path);
         for _ in 0..1 + input.below(2) {
             damage(input, &mut bytes);
         }

@@ -248,7 +248,8 @@ impl Bench {
         summary.latencies = None;
         meter.emit(&self.cluster, &self.options, &summary, self.cluster.disk());
 
-        (self.options.keys, self.filled) = (count, true);
+        self.options.keys = count;
+        self.filled = true;
         let puts = Arc::new(Puts { keys: count });
         for _ in 0..self.options.repeat {
             self.measure_puts_without_disk("put-at-load", &puts, || Ok(ResultRecord::new()))?;
@@ -295,7 +296,8 @@ impl Bench {
 
     fn reopen(&mut self) -> BoxResult<()> {
         for _ in 0..self.options.repeat {
-            let (meter, begun) = (Meter::start(&self.cluster), Instant::now());
+            let meter = Meter::start(&self.cluster);
+            let begun = Instant::now();
             self.cluster.stop()?;
             let mut extra_fields = ResultRecord::new();
             extra_fields.seconds("stop_s", begun.elapsed());
@@ -475,11 +477,13 @@ impl Bench {
         let start = window.start;
         let writers = self.options.concurrency(&[WRITERS]).first().copied().unwrap_or(WRITERS);
         self.measure_in(window, name, self.create_callers(writers)?, puts, |results| {
-            let (stalls, calls) = (stall_detector.end(), log.end());
+            let stalls = stall_detector.end();
+            let calls = log.end();
             let counted = calls.iter().filter(|(begun, _)| *begun >= start);
             let slowest = counted.map(|(begun, ended)| *ended - *begun).max().unwrap_or_default();
             let stalls_and_calls = PeriodUnion::new([stalls.as_slice(), &calls].concat());
-            let (stalls, calls) = (PeriodUnion::new(stalls), PeriodUnion::new(calls));
+            let stalls = PeriodUnion::new(stalls);
+            let calls = PeriodUnion::new(calls);
             let mut without_disk = LatencyHistogram::new();
             results.periods.iter().for_each(|span| without_disk.add(calls.uncovered(*span)));
             let own = results
@@ -508,7 +512,9 @@ impl Bench {
         workload: &Arc<W>,
         extra_fields: impl FnOnce(&CallerResults) -> BoxResult<ResultRecord>,
     ) -> BoxResult<f64> {
-        let (start, concurrency, window) = (window.start, load_callers.len(), Arc::new(window));
+        let start = window.start;
+        let concurrency = load_callers.len();
+        let window = Arc::new(window);
         let receiver = self.callers.run(load_callers, &window, workload);
         thread::sleep(start.saturating_duration_since(Instant::now()));
         let meter = Meter::start(&self.cluster);
@@ -519,7 +525,8 @@ impl Bench {
             extra_fields.set("first_error", results.first_error.clone());
         }
         let elapsed = results.last.map_or(self.options.span, |last| last - start);
-        let (ops, latencies) = (results.latencies.total(), Some(&results.latencies));
+        let ops = results.latencies.total();
+        let latencies = Some(&results.latencies);
         let summary = MeasurementSummary { workload: name, concurrency, ops, elapsed, latencies };
         meter.emit(&self.cluster, &self.options, &summary, extra_fields);
         Ok(ops as f64 / elapsed.as_secs_f64())

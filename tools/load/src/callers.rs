@@ -146,8 +146,9 @@ impl Callers {
     ) -> Receiver<CallerResults> {
         let (done, receiver) = channel();
         for caller in callers {
-            let (window, workload, done) =
-                (Arc::clone(window), Arc::clone(workload), Sender::clone(&done));
+            let window = Arc::clone(window);
+            let workload = Arc::clone(workload);
+            let done = Sender::clone(&done);
             // Ignore send errors, which occur only if the benchmark has already failed.
             if self.are_threads() {
                 thread::spawn(move || drop(done.send(loop_blocking(caller, &window, &*workload))));
@@ -174,7 +175,9 @@ impl Callers {
 
 impl Window {
     pub(crate) fn new(start: Instant, length: Duration) -> Self {
-        let (pause, records_periods, is_stopped) = (Duration::ZERO, false, AtomicBool::new(false));
+        let pause = Duration::ZERO;
+        let records_periods = false;
+        let is_stopped = AtomicBool::new(false);
         Self { start, end: start + length, pause, records_periods, is_stopped }
     }
 

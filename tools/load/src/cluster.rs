@@ -94,7 +94,8 @@ impl LoadCluster {
         };
         for (name, address) in founders.iter().take(names.len() - cluster.processes.len()) {
             let config = with_founders(cluster.config(name).address(address), &founders);
-            let (name, address) = (name.clone(), address.clone());
+            let name = name.clone();
+            let address = address.clone();
             cluster.members.push(LoadMember { name, address, config });
         }
         cluster.start()?;
@@ -127,7 +128,8 @@ impl LoadCluster {
                 |name: &String| MemberProcess::start(&self.options, name, &founders, network.dir());
             self.processes = names.iter().skip(1).map(start).collect::<BoxResult<_>>()?;
         }
-        (self.network, self.local) = (Box::new(network), None);
+        self.network = Box::new(network);
+        self.local = None;
         Ok(founders)
     }
 

@@ -32,7 +32,8 @@ pub(crate) fn measure(options: &LoadOptions) -> BoxResult<()> {
 }
 
 fn measure_once(options: &LoadOptions, workload: &str, file: &mut File) -> BoxResult<()> {
-    let (load1, bytes) = (machine::load1(), [7; RECORD_BYTES]);
+    let load1 = machine::load1();
+    let bytes = [7; RECORD_BYTES];
     let start = Instant::now() + options.warm;
     let mut latencies = LatencyHistogram::new();
     let mut written = 0;

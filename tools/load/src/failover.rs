@@ -118,7 +118,8 @@ impl Bench {
         if self.cluster.members() < 3 {
             return Err(format!("{name} requires --members 3 or more").into());
         }
-        let (mut latencies, mut times) = (LatencyHistogram::new(), Vec::new());
+        let mut latencies = LatencyHistogram::new();
+        let mut times = Vec::new();
         let meter = Meter::start(&self.cluster);
         let begun = Instant::now();
         for _ in 0..self.options.failovers {
@@ -149,8 +150,8 @@ impl Bench {
         let end = Instant::now() + FAILOVER_TIMEOUT;
         while Instant::now() < end {
             for store in survivors {
-                let (put, done) =
-                    (store.put("probe", "x").timeout(FAILOVER_TIMEOUT), Sender::clone(&done));
+                let put = store.put("probe", "x").timeout(FAILOVER_TIMEOUT);
+                let done = Sender::clone(&done);
                 self.callers.spawn(async move {
                     if put.await.is_ok() {
                         // The receiver takes only the first result, so later sends may fail.

@@ -94,7 +94,8 @@ impl Bench {
     }
 
     pub(crate) fn idle_jobs(&self) -> BoxResult<()> {
-        let (store, names) = (self.store()?, (0..self.options.schedules).map(|it| it.to_string()));
+        let store = self.store()?;
+        let names = (0..self.options.schedules).map(|it| it.to_string());
         let daily = |name| Schedule::every(name, DAY, store.queue(QUEUE).enqueue(""));
         self.run_all(names.clone().map(|name| store.schedules().declare(daily(name))))?;
         self.with_other_jobs(|| {
@@ -115,9 +116,11 @@ impl Bench {
     }
 
     fn measure_idle_log(&self) -> BoxResult<()> {
-        let (node, span) = (self.cluster.node(self.cluster.leader()?)?, self.options.span);
+        let node = self.cluster.node(self.cluster.leader()?)?;
+        let span = self.options.span;
         thread::sleep(self.options.warm);
-        let (meter, before) = (Meter::start(&self.cluster), node.status().raft.last_index);
+        let meter = Meter::start(&self.cluster);
+        let before = node.status().raft.last_index;
         thread::sleep(span);
         let entries = node.status().raft.last_index.get() - before.get();
         let mut extra_fields = self.count_jobs()?;
@@ -137,10 +140,12 @@ impl Bench {
     /// Adds the jobs that never change, calls `measure`, and deletes the queue.
     fn with_other_jobs(&self, measure: impl FnOnce() -> BoxResult<()>) -> BoxResult<()> {
         let store = self.store()?;
-        let (queue, session) = (store.queue(QUEUE), store.session(TTL).wait()?);
+        let queue = store.queue(QUEUE);
+        let session = store.session(TTL).wait()?;
         let value = self.create_callers(1)?.remove(0).value;
         let claim = || {
-            let (added, claimed) = (queue.enqueue(value.clone()), queue.claim(&session));
+            let added = queue.enqueue(value.clone());
+            let claimed = queue.claim(&session);
             async {
                 added.await?;
                 claimed.await
@@ -171,7 +176,8 @@ impl Bench {
         &self,
         calls: impl Iterator<Item = impl Future<Output = quorate::Result<T>> + Send + 'static>,
     ) -> BoxResult<Vec<T>> {
-        let ((sender, results), mut responses) = (channel(), Vec::new());
+        let (sender, results) = channel();
+        let mut responses = Vec::new();
         for (started, call) in calls.enumerate() {
             if started >= FILLERS {
                 responses.push(results.recv()??);
@@ -186,8 +192,8 @@ impl Bench {
 
     /// Returns the numbers of the jobs that the queue has after a measurement.
     fn count_jobs(&self) -> BoxResult<ResultRecord> {
-        let (counts, mut record) =
-            (self.store()?.queue(QUEUE).counts().wait()?, ResultRecord::new());
+        let counts = self.store()?.queue(QUEUE).counts().wait()?;
+        let mut record = ResultRecord::new();
         record.set("ready", counts.ready);
         record.set("claimed", counts.claimed);
         record.set("delayed", counts.delayed);

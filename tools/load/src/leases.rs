@@ -151,7 +151,8 @@ impl Bench {
         let now = Instant::now();
         let mut seen =
             Expirations { lateness: LatencyHistogram::new(), early: 0, first: now, last: now };
-        let (mut ended, end) = (0, now + SHORT_TTL + EXPIRY_TIMEOUT);
+        let mut ended = 0;
+        let end = now + SHORT_TTL + EXPIRY_TIMEOUT;
         while ended < count && Instant::now() < end {
             let batch = deletions.next_timeout(Duration::from_secs(1));
             let Some(batch) = batch.map_err(quorate::Error::from)? else { continue };
@@ -197,8 +198,10 @@ impl Bench {
         let due: Arc<Mutex<Vec<(u64, Instant)>>> = Arc::default();
         let (done, ended) = std::sync::mpsc::channel();
         for _ in 0..64 {
-            let (store, next) = (store.clone(), Arc::clone(&next));
-            let (due, done) = (Arc::clone(&due), done.clone());
+            let store = store.clone();
+            let next = Arc::clone(&next);
+            let due = Arc::clone(&due);
+            let done = done.clone();
             self.callers.spawn(async move {
                 let result = async {
                     loop {
@@ -228,7 +231,8 @@ impl Bench {
 
     /// Measures the cost of idle sessions, which only cause renewals.
     pub(crate) fn idle_sessions(&self) -> BoxResult<()> {
-        let (store, count) = (self.store()?, self.options.leases);
+        let store = self.store()?;
+        let count = self.options.leases;
         for ttl in IDLE_SESSION_TTLS {
             let begun = Instant::now();
             let opening: Vec<_> = (0..count).map(|_| store.session(ttl)).collect();

@@ -34,7 +34,8 @@ impl Future for AcquireAndRelease {
     type Output = quorate::Result<u64>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let (session, lock) = (Arc::clone(&self.session), self.lock.clone());
+        let session = Arc::clone(&self.session);
+        let lock = self.lock.clone();
         let future = self.future.get_or_insert_with(|| {
             Box::pin(async move {
                 let guard = lock.acquire(&session).await?;

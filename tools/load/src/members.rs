@@ -76,7 +76,8 @@ impl Bench {
     pub(crate) fn joins(&mut self) -> BoxResult<()> {
         self.fill_once()?;
         for _ in 0..self.options.repeat {
-            let (meter, begun) = (Meter::start(&self.cluster), Instant::now());
+            let meter = Meter::start(&self.cluster);
+            let begun = Instant::now();
             let mut extra_fields = ResultRecord::new();
             let added = self.cluster.add_member(None)?;
             let store = self.cluster.store(added)?;
@@ -155,7 +156,8 @@ impl Bench {
         }
         // Omit the CPU time per operation, because the meter has run during both measurements.
         extra_fields.set("cpu_us_per_op", None::<f64>);
-        let (ops, latencies) = (during.latencies.total(), Some(&during.latencies));
+        let ops = during.latencies.total();
+        let latencies = Some(&during.latencies);
         let summary =
             MeasurementSummary { workload: measured.name, concurrency, ops, elapsed, latencies };
         meter.emit(&self.cluster, &self.options, &summary, extra_fields);

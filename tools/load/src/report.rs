@@ -56,7 +56,8 @@ pub(crate) struct MeasurementSummary<'a> {
 
 impl Meter {
     pub(crate) fn start(cluster: &LoadCluster) -> Self {
-        let (load1, syncs) = (machine::load1(), cluster.syncs());
+        let load1 = machine::load1();
+        let syncs = cluster.syncs();
         let cpu = CpuTimes::read(&cluster.process_ids());
         Self { begun: Instant::now(), cpu, load1, syncs }
     }

@@ -106,7 +106,8 @@ pub(crate) fn measure(options: &LoadOptions) -> BoxResult<()> {
     }
     if options.has(RestPart::Overwrite) {
         let mut large = options.clone();
-        (large.keys, large.value_bytes) = (OVERWRITTEN_KEYS, OVERWRITTEN_BYTES);
+        large.keys = OVERWRITTEN_KEYS;
+        large.value_bytes = OVERWRITTEN_BYTES;
         remove(&dir)?;
         StepProcess::start("rest-overwrite", &large)?.finish()?;
         record.set("overwritten_disk_mib", machine::disk_mb(&dir, &|_| true));
@@ -139,7 +140,8 @@ fn measure_starts(options: &LoadOptions, record: &mut ResultRecord) -> BoxResult
 
 fn measure_gets(options: &LoadOptions, record: &mut ResultRecord) -> BoxResult<()> {
     let mut options = options.clone();
-    (options.value_memory_mib, options.map_history_files) = (None, false);
+    options.value_memory_mib = None;
+    options.map_history_files = false;
     let memory = StepProcess::start("rest-memory-gets", &options)?;
     memory.copy(&["gets_per_s"], "memory_", record)?;
     memory.finish()?;
@@ -266,7 +268,8 @@ fn write_during_backups(options: &LoadOptions, node: &Node) -> BoxResult<ResultR
     let callers = Callers::start(options.callers)?;
     let path = options.dir.join("quorate-load").join("backup");
     let puts = Arc::new(Puts { keys: options.keys });
-    let (mut put_ratios, mut latency_ratios) = (Vec::new(), Vec::new());
+    let mut put_ratios = Vec::new();
+    let mut latency_ratios = Vec::new();
     for _ in 0..COMPARISONS {
         let (alone, alone_us) = measure_workload(options, node, &callers, &puts)?;
         let ended = AtomicBool::new(false);

@@ -193,7 +193,8 @@ impl ReceivedEvents {
 
 impl TimedWriter {
     fn new(store: Store, state: &Arc<MeasurementState>, number: u64, value_bytes: usize) -> Self {
-        let (state, random) = (Arc::clone(state), fastrand::Rng::with_seed(number + 1));
+        let state = Arc::clone(state);
+        let random = fastrand::Rng::with_seed(number + 1);
         Self { store, state, random, value_bytes, written: WriterResults::none() }
     }
 
@@ -261,7 +262,8 @@ fn start_consumers(
 ) -> Receiver<ReceivedEvents> {
     let (done, seen) = channel();
     for mut source in sources {
-        let (state, done) = (Arc::clone(state), done.clone());
+        let state = Arc::clone(state);
+        let done = done.clone();
         // Ignore send errors, which occur only if the benchmark has already failed.
         if callers.are_threads() {
             thread::spawn(move || {
@@ -310,7 +312,8 @@ fn latencies_after_response(
 ) -> (LatencyHistogram, u64) {
     acked.sort_unstable();
     received.sort_unstable();
-    let (mut latencies, mut before) = (LatencyHistogram::new(), 0);
+    let mut latencies = LatencyHistogram::new();
+    let mut before = 0;
     let mut acked = acked.into_iter().peekable();
     for (revision, at) in received {
         while acked.next_if(|(other, _)| *other < revision).is_some() {}
@@ -352,7 +355,8 @@ impl Bench {
         // Allow 200 ms for the watchers to start. Even 1,000 watchers need much less time.
         let lead_time = Duration::from_millis(200) + self.options.warm;
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
-        let (from, to) = (nanos(lead_time), nanos(lead_time + self.options.span));
+        let from = nanos(lead_time);
+        let to = nanos(lead_time + self.options.span);
         let state =
             Arc::new(MeasurementState { plan, epoch, from, to, received: AtomicU64::new(0) });
         let sources = start_watchers(&plan, &stores)?;
@@ -410,7 +414,8 @@ impl Bench {
             extra_fields.set("errors", missing.max(1));
             extra_fields.set("first_error", first_error);
         }
-        let (workload, concurrency) = (plan.workload, plan.writers);
+        let workload = plan.workload;
+        let concurrency = plan.writers;
         let latencies = Some(&seen.latencies);
         let summary = MeasurementSummary { workload, concurrency, ops, elapsed, latencies };
         meter.emit(&self.cluster, &self.options, &summary, extra_fields);
@@ -421,13 +426,15 @@ impl Bench {
     pub(crate) fn start_idle_watchers(&self, count: usize) -> BoxResult<IdleWatchers> {
         let stores = self.cluster.stores()?;
         let store = stores.first().ok_or("there is no member to watch")?;
-        let (idle_count, count) = (Arc::new(AtomicU64::new(0)), count as u64);
+        let idle_count = Arc::new(AtomicU64::new(0));
+        let count = count as u64;
         let mut cancellers = Vec::new();
         let (done, ended) = channel();
         for at in 0..count {
             let mut watcher = store.watch(numbered(b"idle/", at)).start()?;
             cancellers.push(watcher.canceller());
-            let (idle_count, done) = (Arc::clone(&idle_count), done.clone());
+            let idle_count = Arc::clone(&idle_count);
+            let done = done.clone();
             self.callers.spawn(async move {
                 // The first poll registers the waker, and then the watcher is idle.
                 let mut next = watcher.next();

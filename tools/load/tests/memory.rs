@@ -23,8 +23,8 @@ const MAX_BYTES_PER_WATCHER: u64 = 500;
 fn store_bytes(case: &str, keys: u64) -> u64 {
     let out = Command::new(env!("CARGO_BIN_EXE_memory")).args([case, &keys.to_string()]).output();
     let out = out.unwrap();
-    let (stdout, stderr) =
-        (String::from_utf8(out.stdout).unwrap(), String::from_utf8(out.stderr).unwrap());
+    let stdout = String::from_utf8(out.stdout).unwrap();
+    let stderr = String::from_utf8(out.stderr).unwrap();
     assert!(out.status.success(), "{case}: {stderr}");
     print!("{stdout}");
     let (_, after) = stdout.split_once("\"resident_bytes\":").unwrap();
@@ -43,7 +43,8 @@ fn store_bytes(case: &str, keys: u64) -> u64 {
 )]
 fn nine_tenths_deleted_and_compacted_are_given_back() {
     let keys = repetitions(10_000) * 100;
-    let (fresh, left) = (store_bytes("tenth", keys), store_bytes("deleted", keys));
+    let fresh = store_bytes("tenth", keys);
+    let left = store_bytes("deleted", keys);
     assert!(fresh > keys / 10 * 288, "{fresh} bytes are less than the keys and values");
     // The fixed allowance counts only for small stores: the buffers of any store stay.
     let limit = fresh + (fresh / 4).max(2 << 20);

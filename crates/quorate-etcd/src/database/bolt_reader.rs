@@ -135,7 +135,8 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
         let mut bytes = vec![0; index(page_bytes)?];
         file.seek(SeekFrom::Start(page * page_bytes))?;
         file.read_exact(&mut bytes)?;
-        let (id, overflow) = ((&bytes[..]).get_u64_le(), u64::from((&bytes[12..]).get_u32_le()));
+        let id = (&bytes[..]).get_u64_le();
+        let overflow = u64::from((&bytes[12..]).get_u32_le());
         if id != page || overflow >= pages - page {
             return Err(damaged(page, format!("it has id {id} and {overflow} overflow pages")));
         }
@@ -153,7 +154,8 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
     fn add_elements(&mut self, page: u64, bytes: &Bytes) -> io::Result<()> {
         let too_short = || damaged(page, "its elements exceed it");
         let mut header = bytes.get(8..HEADER_BYTES).ok_or_else(too_short)?;
-        let (kind, count) = (header.get_u16_le(), usize::from(header.get_u16_le()));
+        let kind = header.get_u16_le();
+        let count = usize::from(header.get_u16_le());
         let mut used = HEADER_BYTES + count * ELEMENT_BYTES;
         let elements = bytes.get(HEADER_BYTES..used).ok_or_else(too_short)?.chunks(ELEMENT_BYTES);
         if kind == BRANCH_PAGE && count > 0 {
@@ -175,7 +177,8 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
                 return Err(damaged(page, format!("element {number} is outside of its space")));
             }
             used = end;
-            let (key, value) = (bytes.slice(key_at..value_at), bytes.slice(value_at..end));
+            let key = bytes.slice(key_at..value_at);
+            let value = bytes.slice(value_at..end);
             if self.last_key.replace(key.clone()).is_some_and(|last| last >= key) {
                 return Err(damaged(page, format!("the key of element {number} is out of order")));
             }

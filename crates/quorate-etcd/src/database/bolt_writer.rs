@@ -79,7 +79,9 @@ impl<W: Write> BoltWriter<W> {
         flags: u32,
         entries: impl IntoIterator<Item = io::Result<BoltPair>>,
     ) -> io::Result<u64> {
-        let (mut leaf, mut bytes, mut levels) = (Vec::new(), HEADER_BYTES, Vec::new());
+        let mut leaf = Vec::new();
+        let mut bytes = HEADER_BYTES;
+        let mut levels = Vec::new();
         for entry in entries {
             let (key, value) = entry?;
             let entry_bytes = ELEMENT_BYTES + key.len() + value.len();
@@ -117,7 +119,8 @@ impl<W: Write> BoltWriter<W> {
     }
 
     fn write_leaf(&mut self, flags: u32, entries: &[BoltPair]) -> io::Result<BoltChild> {
-        let (mut elements, mut data_at) = (Vec::new(), entries.len() * ELEMENT_BYTES);
+        let mut elements = Vec::new();
+        let mut data_at = entries.len() * ELEMENT_BYTES;
         for (key, value) in entries {
             let offset = length(data_at - elements.len());
             for number in [flags, offset, length(key.len()), length(value.len())] {
@@ -132,7 +135,8 @@ impl<W: Write> BoltWriter<W> {
     }
 
     fn write_branch(&mut self, children: &[BoltChild]) -> io::Result<BoltChild> {
-        let (mut elements, mut keys) = (Vec::new(), Vec::new());
+        let mut elements = Vec::new();
+        let mut keys = Vec::new();
         for child in children {
             let offset = children.len() * ELEMENT_BYTES + keys.len() - elements.len();
             elements.put_u32_le(length(offset));
@@ -147,7 +151,8 @@ impl<W: Write> BoltWriter<W> {
     /// Writes a page with its overflow pages, and returns its id.
     fn write_page(&mut self, kind: u16, count: usize, parts: &[&[u8]]) -> io::Result<u64> {
         let bytes = HEADER_BYTES + parts.iter().map(|part| part.len()).sum::<usize>();
-        let (page, pages) = (self.next_page, bytes.div_ceil(PAGE_BYTES));
+        let page = self.next_page;
+        let pages = bytes.div_ceil(PAGE_BYTES);
         let mut header = Vec::with_capacity(HEADER_BYTES);
         header.put_u64_le(page);
         header.put_u16_le(kind);

@@ -42,7 +42,8 @@ impl<F: Read + Seek> DatabaseReader<F> {
             let text = "the database lacks the buckets `key` and `meta` of an etcd";
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        let (mut revision, mut newest) = (Revision::new(1), BTreeMap::new());
+        let mut revision = Revision::new(1);
+        let mut newest = BTreeMap::new();
         for entry in bolt.entries(schema::KEYS)? {
             let version = decode_version(&entry?)?;
             revision = revision.max(version.mod_revision);
@@ -52,8 +53,10 @@ impl<F: Read + Seek> DatabaseReader<F> {
                 newest.insert(version.key.to_vec(), (version.mod_revision, version.sub_revision));
             }
         }
-        let (head, live) = (read_head(&mut bolt, revision)?, newest.into_values().collect());
-        let (mut alarms, mut has_other_alarm) = (Vec::new(), false);
+        let head = read_head(&mut bolt, revision)?;
+        let live = newest.into_values().collect();
+        let mut alarms = Vec::new();
+        let mut has_other_alarm = false;
         for entry in bolt.entries(schema::ALARMS)? {
             let BoltEntry { key, page, .. } = entry?;
             match decode::<StoredAlarm>(page, key)? {
@@ -72,7 +75,8 @@ impl<F: Read + Seek> DatabaseReader<F> {
     ///
     /// Those of [`open`](Self::open). The caller stops at the first one.
     pub fn versions(&mut self) -> io::Result<impl Iterator<Item = io::Result<BackupVersion>>> {
-        let (live, leases) = (&self.live, &self.head.leases);
+        let live = &self.live;
+        let leases = &self.head.leases;
         let read = move |entry: io::Result<BoltEntry>| -> io::Result<Option<BackupVersion>> {
             let mut version = decode_version(&entry?)?;
             if !leases.contains_key(&version.lease) {
@@ -93,7 +97,8 @@ fn decode_version(entry: &BoltEntry) -> io::Result<BackupVersion> {
         return Err(damaged(entry.page, "the key of a version is not a revision"));
     };
     let stored: StoredVersion = decode(entry.page, entry.value.clone())?;
-    let (key, mod_revision) = (stored.key, Revision::new(main));
+    let key = stored.key;
+    let mod_revision = Revision::new(main);
     let deletion = BackupVersion { key, mod_revision, sub_revision, ..BackupVersion::default() };
     // The `bump-revision` of etcd writes an empty value, which only raises the revision.
     if !mark.is_empty() || entry.value.is_empty() {

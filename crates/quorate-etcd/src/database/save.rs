@@ -98,7 +98,8 @@ impl DatabaseContent<'_> {
             .filter(|(key, _)| !key.starts_with(AUTH_ATTRIBUTE.as_bytes()))
             .map(|(key, value)| ([schema::OWN_ATTRIBUTE, &key[..]].concat(), value.to_vec()));
         let leases = leases.iter().map(|(id, lease)| {
-            let (ttl_ms, remaining_ms) = (millis(lease.ttl), millis(lease.remaining));
+            let ttl_ms = millis(lease.ttl);
+            let remaining_ms = millis(lease.remaining);
             let details = LeaseDetails { ttl_ms, remaining_ms, scope: lease.scope.clone() };
             ([schema::OWN_LEASE, &id.get().to_be_bytes()[..]].concat(), details.encode_to_vec())
         });

@@ -95,7 +95,8 @@ pub(super) fn encode_position(main: u64, sub: u32) -> Vec<u8> {
 
 /// Returns the position at the start of `bytes`, and the remaining bytes.
 pub(super) fn decode_position(mut bytes: &[u8]) -> Option<((u64, u32), &[u8])> {
-    let (main, separator) = (bytes.try_get_u64().ok()?, bytes.try_get_u8().ok()?);
+    let main = bytes.try_get_u64().ok()?;
+    let separator = bytes.try_get_u8().ok()?;
     let sub = u32::try_from(bytes.try_get_u64().ok()?).ok()?;
     (separator == b'_').then_some(((main, sub), bytes))
 }

@@ -184,7 +184,8 @@ impl ResponseBudget {
         let class = if bytes > MAX_REGULAR_BYTES { ResponseClass::Large } else { class };
         let permits =
             [connection.0.pools.of(class).take(bytes).await?, self.0.of(class).take(bytes).await?];
-        let (budget, connection) = (self.clone(), connection.clone());
+        let budget = self.clone();
+        let connection = connection.clone();
         Some(Reservation { budget, connection, class, is_stream, _permits: permits })
     }
 }

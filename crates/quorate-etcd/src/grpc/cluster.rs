@@ -42,8 +42,8 @@ pub async fn publish_client_urls(node: &Node, urls: &[String]) -> quorate::Resul
     let attributes = node.store().attributes();
     attributes.put(client_urls_key(node.id()), urls.join(",")).await?;
     // The members are read last, so that they contain each new member that has published its URLs.
-    let (published, list) =
-        (attributes.list_local(CLIENT_URLS).await?, node.members().list().await?);
+    let published = attributes.list_local(CLIENT_URLS).await?;
+    let list = node.members().list().await?;
     for (key, _) in published {
         if !list.members.iter().any(|member| key == client_urls_key(member.id)) {
             attributes.delete(key).await?;
@@ -66,7 +66,8 @@ impl Cluster for Services {
     ) -> RpcResult<pb::MemberAddResponse> {
         self.caller(&request).require_current_root().await?;
         let pb::MemberAddRequest { peer_urls, is_learner } = request.into_inner();
-        let (address, members) = (address(peer_urls)?, self.node.members());
+        let address = address(peer_urls)?;
+        let members = self.node.members();
         check_unused(&members.list().await.map_err(status)?, &address, None)?;
         let invite = if is_learner {
             members.invite_learner("", address)
@@ -77,7 +78,8 @@ impl Cluster for Services {
             ErrorKind::Overloaded if !error.is_unknown() => EtcdError::TooManyLearners,
             _ => change_error(error, EtcdError::Unhealthy),
         })?;
-        let (header, members) = (self.current_header()?, self.local_members().await?);
+        let header = self.current_header()?;
+        let members = self.local_members().await?;
         let member = members.iter().find(|member| member.id == id.get()).cloned();
         Ok(Response::new(pb::MemberAddResponse { header, member, members }))
     }
@@ -93,7 +95,8 @@ impl Cluster for Services {
             return Err(EtcdError::NotEnoughStarted.into());
         }
         // A member that removes itself cannot read anything afterwards.
-        let (header, mut members) = (self.current_header()?, self.local_members().await?);
+        let header = self.current_header()?;
+        let mut members = self.local_members().await?;
         members.retain(|member| member.id != id.get());
         let removed = self.node.members().remove(id).await;
         removed.map_err(|error| change_error(error, EtcdError::Unhealthy))?;
@@ -108,9 +111,11 @@ impl Cluster for Services {
     ) -> RpcResult<pb::MemberUpdateResponse> {
         self.caller(&request).require_current_root().await?;
         let pb::MemberUpdateRequest { id, peer_urls } = request.into_inner();
-        let (id, address) = (NodeId::new(id), address(peer_urls)?);
+        let id = NodeId::new(id);
+        let address = address(peer_urls)?;
         self.update_address(id, &address).await?;
-        let (header, members) = (self.current_header()?, self.local_members().await?);
+        let header = self.current_header()?;
+        let members = self.local_members().await?;
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -118,7 +123,8 @@ impl Cluster for Services {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> RpcResult<pb::MemberListResponse> {
-        let (mut caller, is_linearizable) = (self.caller(&request), request.get_ref().linearizable);
+        let mut caller = self.caller(&request);
+        let is_linearizable = request.get_ref().linearizable;
         let list = caller.read(|_| async {
             if is_linearizable {
                 self.node.members().list().await?;
@@ -142,7 +148,8 @@ impl Cluster for Services {
         }
         let promoted = self.node.members().promote(id).await;
         promoted.map_err(|error| change_error(error, EtcdError::LearnerNotReady))?;
-        let (header, members) = (self.current_header()?, self.local_members().await?);
+        let header = self.current_header()?;
+        let members = self.local_members().await?;
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }

@@ -41,7 +41,8 @@ impl Election for Services {
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> RpcResult<pb::ProclaimResponse> {
-        let (mut caller, request) = (self.caller(&request), request.get_ref());
+        let mut caller = self.caller(&request);
+        let request = request.get_ref();
         let proclaim = caller.write(|rights| async move {
             self.check_size(request)?;
             let pb::ProclaimRequest { leader, value } = request.clone();
@@ -58,7 +59,8 @@ impl Election for Services {
     }
 
     async fn resign(&self, request: Request<pb::ResignRequest>) -> RpcResult<pb::ResignResponse> {
-        let (mut caller, leader) = (self.caller(&request), &request.get_ref().leader);
+        let mut caller = self.caller(&request);
+        let leader = &request.get_ref().leader;
         let resign = caller.write(|rights| async move {
             let (key, is_candidate) = candidacy(leader.clone())?;
             let txn = rights.store.txn().when(is_candidate).then(Op::delete(key));
@@ -69,11 +71,13 @@ impl Election for Services {
     }
 
     async fn leader(&self, request: Request<pb::LeaderRequest>) -> RpcResult<pb::LeaderResponse> {
-        let (mut caller, directory) = (self.caller(&request), &directory(&request.get_ref().name));
+        let mut caller = self.caller(&request);
+        let directory = &directory(&request.get_ref().name);
         let read = caller.read(|rights| async move {
             let all = rights.store.range(KeyRange::prefix(directory)).await?;
             let leader = first_candidate(directory, &all.kvs).ok_or(EtcdError::ElectionNoLeader)?;
-            let (header, kv) = (convert::header(all.header), Some(convert::key_value(leader)));
+            let header = convert::header(all.header);
+            let kv = Some(convert::key_value(leader));
             Ok(pb::LeaderResponse { header, kv })
         });
         let response = read.await.map_err(EtcdError::without_code)?;
@@ -83,7 +87,8 @@ impl Election for Services {
     type ObserveStream = BoxStream<'static, Result<pb::LeaderResponse, Status>>;
 
     async fn observe(&self, request: Request<pb::LeaderRequest>) -> RpcResult<Self::ObserveStream> {
-        let (mut caller, directory) = (self.caller(&request), directory(&request.get_ref().name));
+        let mut caller = self.caller(&request);
+        let directory = directory(&request.get_ref().name);
         let keys = KeyRange::prefix(&directory);
         let check = move |rights: &UserRights| rights.check_read(&keys);
         caller.require(&check).await.map_err(EtcdError::without_code)?;
@@ -130,7 +135,8 @@ impl LeaderObserver {
                 self.reported = leader.mod_revision();
                 let mut header = self.store.header()?;
                 header.revision = revision;
-                let (header, kv) = (convert::header(header), Some(convert::key_value(leader)));
+                let header = convert::header(header);
+                let kv = Some(convert::key_value(leader));
                 return Ok(pb::LeaderResponse { header, kv });
             }
         }

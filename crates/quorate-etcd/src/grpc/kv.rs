@@ -47,7 +47,8 @@ macro_rules! with_range_options {
 impl Kv for Services {
     async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         let connection = ClientConnection::of(&request);
-        let (mut caller, request) = (self.caller(&request), request.get_ref());
+        let mut caller = self.caller(&request);
+        let request = request.get_ref();
         let read =
             |rights: Arc<UserRights>| async move { read_range(&rights.store, request).await };
         let mut response = caller.read(read).await?;
@@ -75,7 +76,8 @@ impl Kv for Services {
         request: Request<pb::RangeRequest>,
     ) -> RpcResult<Self::RangeStreamStream> {
         let connection = ClientConnection::of(&request);
-        let (mut caller, request) = (self.caller(&request), request.get_ref());
+        let mut caller = self.caller(&request);
+        let request = request.get_ref();
         let range = convert::key_range(request.key.clone(), request.range_end.clone())?;
         let start = caller.read(|it| range_stream::start(it.store.clone(), request.clone()));
         let messages = start.await?;
@@ -85,7 +87,8 @@ impl Kv for Services {
 
     async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
         let connection = ClientConnection::of(&request);
-        let (mut caller, request) = (self.caller(&request), request.get_ref());
+        let mut caller = self.caller(&request);
+        let request = request.get_ref();
         let put = caller.write(|rights| async move {
             let put = put_op(request.clone())?;
             self.check_size(request)?;
@@ -100,7 +103,8 @@ impl Kv for Services {
         request: Request<pb::DeleteRangeRequest>,
     ) -> RpcResult<pb::DeleteRangeResponse> {
         let connection = ClientConnection::of(&request);
-        let (mut caller, request) = (self.caller(&request), request.get_ref());
+        let mut caller = self.caller(&request);
+        let request = request.get_ref();
         self.check_size(request)?;
         let range = &convert::key_range(request.key.clone(), request.range_end.clone())?;
         let delete = caller.write(|rights| async move {
@@ -130,8 +134,8 @@ impl Kv for Services {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> RpcResult<pb::CompactionResponse> {
-        let (mut caller, &pb::CompactionRequest { revision, physical }) =
-            (self.caller(&request), request.get_ref());
+        let mut caller = self.caller(&request);
+        let &pb::CompactionRequest { revision, physical } = request.get_ref();
         if revision < 0 {
             return Err(EtcdError::Compacted.into());
         }

@@ -36,7 +36,8 @@ impl Lease for Services {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> RpcResult<pb::LeaseRevokeResponse> {
-        let (mut caller, id) = (self.caller(&request), convert::lease(request.get_ref().id));
+        let mut caller = self.caller(&request);
+        let id = convert::lease(request.get_ref().id);
         let revoke = caller.write(|rights| async move { Ok(rights.store.revoke(id).await?) });
         let header = convert::header(revoke.await?.header);
         Ok(Response::new(pb::LeaseRevokeResponse { header }))
@@ -48,7 +49,8 @@ impl Lease for Services {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
-        let (guard, mut caller) = (self.leader_guard(&request)?, self.caller(&request));
+        let guard = self.leader_guard(&request)?;
+        let mut caller = self.caller(&request);
         caller.require(|_| Ok(())).await?;
         let store = self.store.clone();
         let renewals =
@@ -84,7 +86,8 @@ impl Lease for Services {
         let mut caller = self.caller(&request);
         let all = caller.read(|rights| async move { Ok(rights.store.leases().await?) }).await?;
         let leases = all.leases.iter().map(|id| pb::LeaseStatus { id: id.get().cast_signed() });
-        let (header, leases) = (convert::header(all.header), leases.collect());
+        let header = convert::header(all.header);
+        let leases = leases.collect();
         let response = pb::LeaseLeasesResponse { header, leases };
         Ok(self.send(&ClientConnection::of(&request), response).await)
     }

@@ -16,7 +16,8 @@ const DEFAULT_TTL_SECONDS: i64 = 60;
 #[tonic::async_trait]
 impl Lock for Services {
     async fn lock(&self, request: Request<pb::LockRequest>) -> RpcResult<pb::LockResponse> {
-        let (caller, request) = (self.caller(&request), request.into_inner());
+        let caller = self.caller(&request);
+        let request = request.into_inner();
         self.check_size(&request).map_err(EtcdError::without_code)?;
         let acquire = |store: &Store, lease| {
             store.lock(&request.name).etcd_layout().acquire_with_lease(lease)
@@ -28,7 +29,8 @@ impl Lock for Services {
     }
 
     async fn unlock(&self, request: Request<pb::UnlockRequest>) -> RpcResult<pb::UnlockResponse> {
-        let (mut caller, key) = (self.caller(&request), &request.get_ref().key);
+        let mut caller = self.caller(&request);
+        let key = &request.get_ref().key;
         let unlock = caller.write(|rights| async move {
             let key = convert::key_range(key.clone(), Bytes::new())?;
             Ok(convert::header(rights.store.delete(key).await?.header))
@@ -59,7 +61,8 @@ impl Services {
             self.check_no_alarm().await?;
             convert::lease(lease)
         };
-        let (mut writer, enter) = (caller.clone(), &enter);
+        let mut writer = caller.clone();
+        let enter = &enter;
         let wait = writer.write(|rights| async move {
             match enter(&rights.store, lease).await {
                 Ok(key) => Ok(Some(key)),

@@ -20,7 +20,8 @@ use crate::proto::etcdserverpb::{self as pb, AlarmType, maintenance_server::Main
 #[tonic::async_trait]
 impl Maintenance for Services {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> RpcResult<pb::AlarmResponse> {
-        let (mut caller, request) = (self.caller(&request), request.into_inner());
+        let mut caller = self.caller(&request);
+        let request = request.into_inner();
         let action = AlarmAction::try_from(request.action)
             .map_err(|_| EtcdError::unknown_value("alarm action", request.action))?;
         let alarm = AlarmType::try_from(request.alarm)

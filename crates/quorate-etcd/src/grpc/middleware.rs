@@ -86,7 +86,8 @@ async fn handle(
         return unknown_path(request).await;
     };
     metrics.started.increment(1);
-    let (started_at, code) = (Instant::now(), Code::Cancelled);
+    let started_at = Instant::now();
+    let code = Code::Cancelled;
     let mut call = CallInProgress { metrics: Arc::clone(metrics), started_at, code };
     let requires_leader = leader::is_required(request.headers());
     let mut response = if requires_leader && leader::visible_leader(&state.node.status()).is_none()

@@ -35,7 +35,8 @@ pub(super) async fn start(
     }
     // This member has the revision now.
     request.serializable = true;
-    let (header, count) = (convert::header(first.header), convert::signed(first.count));
+    let header = convert::header(first.header);
+    let count = convert::signed(first.count);
     let last = pb::RangeResponse { header, count, ..pb::RangeResponse::default() };
     let mut pages = RangePages { store, request, unread, page: Vec::new().into_iter(), last };
     pages.add(first);
@@ -93,7 +94,8 @@ impl RangePages {
             let page = kv::read_range(&self.store, &self.request).await?;
             self.add(page);
         }
-        let (mut kvs, mut bytes) = (Vec::new(), 0);
+        let mut kvs = Vec::new();
+        let mut bytes = 0;
         while bytes < MESSAGE_BYTES
             && let Some(kv) = self.page.next()
         {

@@ -149,7 +149,9 @@ async fn next_batch<T: Message>(
     messages: &mut MessageStream<T>,
 ) -> (Vec<T>, usize, Option<Status>) {
     let first = messages.next().await;
-    let (mut batch, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    let mut next = Some(first);
     while let Some(item) = next {
         match item {
             Some(Ok(message)) => {
@@ -236,7 +238,8 @@ impl Drop for ResponseChunk {
 struct BodyExtension(Arc<Mutex<Body>>);
 
 fn with_body<T>(empty: T, frames: BoxStream<'static, Frame<Bytes>>) -> Response<T> {
-    let (mut response, body) = (Response::new(empty), Body::new(EncodedBody(frames)));
+    let mut response = Response::new(empty);
+    let body = Body::new(EncodedBody(frames));
     response.extensions_mut().insert(BodyExtension(Arc::new(Mutex::new(body))));
     response
 }

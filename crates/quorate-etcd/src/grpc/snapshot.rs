@@ -42,7 +42,8 @@ pub fn check_digest(mut file: impl Read, file_bytes: u64) -> io::Result<()> {
              member/snap/db, which needs --skip-hash-check"
         ));
     }
-    let (content_bytes, mut expected) = (file_bytes - DIGEST_BYTES, [0; 32]);
+    let content_bytes = file_bytes - DIGEST_BYTES;
+    let mut expected = [0; 32];
     let mut digest = DigestWriter { digest: Context::new(&SHA256), out: io::sink() };
     io::copy(&mut file.by_ref().take(content_bytes), &mut digest)?;
     file.read_exact(&mut expected)?;
@@ -142,7 +143,8 @@ impl Write for ChunkWriter {
         let remaining_bytes = self.remaining_bytes.checked_sub(chunk.len() as u64);
         let remaining_bytes = remaining_bytes.expect("the file has the size that was measured");
         self.remaining_bytes = remaining_bytes;
-        let (header, blob) = (self.header, Bytes::copy_from_slice(chunk));
+        let header = self.header;
+        let blob = Bytes::copy_from_slice(chunk);
         let version = super::CLUSTER_VERSION.to_owned();
         let response = SnapshotResponse { header, remaining_bytes, blob, version };
         let sent = self.runtime.block_on(self.sender.send_timeout(response, MAX_STALL));

@@ -228,7 +228,8 @@ impl WatchResponses {
 
     /// Responds for a watcher that cannot be created. The stream continues.
     fn refuse(&mut self, error: &EtcdError) -> Result<(), EtcdError> {
-        let (cancel_reason, response) = (reason(error), self.response(NO_WATCHER, None)?);
+        let cancel_reason = reason(error);
+        let response = self.response(NO_WATCHER, None)?;
         let refusal =
             pb::WatchResponse { created: true, canceled: true, cancel_reason, ..response };
         self.queued.push_back(refusal);
@@ -263,7 +264,8 @@ impl WatchResponses {
 
     /// Splits a large response between events. Returns the last fragment, and queues the others.
     fn split(&mut self, mut response: pb::WatchResponse) -> pb::WatchResponse {
-        let (events, mut bytes) = (std::mem::take(&mut response.events), 0);
+        let events = std::mem::take(&mut response.events);
+        let mut bytes = 0;
         for event in events {
             let event_bytes = event.encoded_len();
             bytes += event_bytes;

@@ -51,7 +51,8 @@ impl RequestReader {
 
     /// Returns the text up to the end of the next object, or else up to the end of the body.
     async fn next_value(&mut self) -> Result<BytesMut, Status> {
-        let (mut scan, mut scanned) = (ObjectScan::default(), 0);
+        let mut scan = ObjectScan::default();
+        let mut scanned = 0;
         loop {
             if let Some(last) =
                 self.body.buffer[scanned..].iter().position(|byte| scan.ends_at(*byte))
@@ -66,7 +67,8 @@ impl RequestReader {
     }
 
     fn convert(&self, text: BytesMut) -> impl Future<Output = Result<Bytes, Status>> + use<> {
-        let (message, parsing) = (self.message.clone(), Arc::clone(&self.parsing));
+        let message = self.message.clone();
+        let parsing = Arc::clone(&self.parsing);
         async move {
             if text.len() <= MAX_INLINE_BYTES {
                 return to_grpc(&text, message);

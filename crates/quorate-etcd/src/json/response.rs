@@ -34,7 +34,8 @@ impl ResponseReader {
     /// Returns the next message, or `None` if the call has succeeded.
     async fn next(&mut self, wrapper: JsonWrapper) -> Result<Option<JsonPart>, Status> {
         let Some(source) = self.call.next().await? else { return Ok(None) };
-        let (message, is_small) = (self.message.clone(), source.bytes() <= MAX_INLINE_BYTES);
+        let message = self.message.clone();
+        let is_small = source.bytes() <= MAX_INLINE_BYTES;
         let convert = move || {
             let text = to_json(source.join(), message, wrapper)?;
             Ok(Some(JsonPart { text, source }))
@@ -124,14 +125,16 @@ fn body_of(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Body {
 
 /// Returns an error with the fields of all versions of etcd.
 pub(super) fn unary_error(error: &Status) -> Response {
-    let (code, text) = (i32::from(error.code()), error.message());
+    let code = i32::from(error.code());
+    let text = error.message();
     let body = json!({ "error": text, "code": code, "message": text });
     json_response(http_status(error.code()), body.to_string())
 }
 
 /// Returns the last message of a stream that has failed, with the fields of all versions of etcd.
 fn stream_error(error: &Status) -> Bytes {
-    let (code, status) = (i32::from(error.code()), http_status(error.code()));
+    let code = i32::from(error.code());
+    let status = http_status(error.code());
     let fields = json!({
         "code": code,
         "grpc_code": code,

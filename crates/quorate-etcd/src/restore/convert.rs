@@ -30,7 +30,8 @@ pub(super) async fn convert(
     dir: &Path,
     options: ConvertOptions,
 ) -> Result<(PathBuf, Backup)> {
-    let (source, target) = (file.to_owned(), dir.join("backup"));
+    let source = file.to_owned();
+    let target = dir.join("backup");
     let task = tokio::task::spawn_blocking(move || {
         write_backup(&source, &target, options).map(|backup| (target, backup))
     });

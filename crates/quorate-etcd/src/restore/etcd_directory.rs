@@ -60,7 +60,8 @@ pub(super) fn was_converted(member: &MemberSettings) -> bool {
 }
 
 async fn convert_directory(member: &MemberSettings, paths: &MemberPaths) -> Result<()> {
-    let (database, dir) = (paths.snap.join(DATABASE), paths.member.display());
+    let database = paths.snap.join(DATABASE);
+    let dir = paths.member.display();
     // An etcd takes this lock too.
     let lock =
         File::open(&database).with_context(|| format!("cannot read {}", database.display()))?;

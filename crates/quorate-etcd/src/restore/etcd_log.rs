@@ -63,7 +63,10 @@ pub(super) struct ListedMember {
 pub(super) fn read_members(file: impl Read) -> Result<Option<Vec<ListedMember>>> {
     let mut bytes = Vec::new();
     file.take(MAX_LOG_BYTES).read_to_end(&mut bytes)?;
-    let (mut offset, mut own_id, mut members, mut has_snapshot) = (0, None, Vec::new(), false);
+    let mut offset = 0;
+    let mut own_id = None;
+    let mut members = Vec::new();
+    let mut has_snapshot = false;
     loop {
         let place = move || format!("the record at byte {offset} is damaged");
         let Some(record) = next_record(&bytes, &mut offset).with_context(place)? else { break };

@@ -75,8 +75,8 @@ async fn check_request(
         headers.insert(VARY, HeaderValue::from_static("origin"));
     }
     if let Some(origin) = origin {
-        let (methods, names) =
-            ("POST, GET, OPTIONS, PUT, DELETE", "accept, content-type, authorization");
+        let methods = "POST, GET, OPTIONS, PUT, DELETE";
+        let names = "accept, content-type, authorization";
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static(methods));
         headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static(names));

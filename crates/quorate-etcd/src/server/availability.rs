@@ -73,7 +73,8 @@ pub(crate) struct Availability {
 
 impl Availability {
     pub(super) fn new(node: Arc<Node>) -> Self {
-        let (phase, calls) = (watch::Sender::new(ServicePhase::Starting), watch::Sender::new(()));
+        let phase = watch::Sender::new(ServicePhase::Starting);
+        let calls = watch::Sender::new(());
         Self { node, phase, calls }
     }
 
@@ -86,7 +87,8 @@ impl Availability {
     ///
     /// Returns, and refuses calls as at the start, when the node no longer runs the member `id`.
     pub(super) async fn monitor(&self, id: NodeId, election_timeout: Duration) {
-        let (mut ticks, mut ready_at) = (interval(election_timeout / 2), Instant::now());
+        let mut ticks = interval(election_timeout / 2);
+        let mut ready_at = Instant::now();
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;

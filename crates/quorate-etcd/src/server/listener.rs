@@ -123,7 +123,8 @@ impl HttpListener {
                 _ = stop.changed() => return,
             };
             // Separate tasks, so that a connection without TLS does not have the size of one with.
-            let (this, release) = (Arc::clone(&shared), move |()| drop(slot));
+            let this = Arc::clone(&shared);
+            let release = move |()| drop(slot);
             match shared.tls.clone() {
                 Some(tls) => {
                     let slots = Arc::clone(&slots);

@@ -65,8 +65,8 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     if let Some(tls) = tls.clone() {
         tokio::spawn(tls.monitor());
     }
-    let (peer_tls, binder) =
-        (crate::tls::for_peers(&settings)?, SocketBinder::new(settings.reuses_port));
+    let peer_tls = crate::tls::for_peers(&settings)?;
+    let binder = SocketBinder::new(settings.reuses_port);
     // A port that is in use fails the start before the member takes part in anything.
     let listeners = PortPurpose::of_urls(&settings)
         .map(|(purpose, url)| Ok((purpose, url, binder.bind(url)?)))
@@ -76,8 +76,8 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
         () = &mut stop_signal => return Ok(()),
     };
 
-    let (availability, stop) =
-        (Arc::new(Availability::new(Arc::clone(&node))), watch::Sender::new(()));
+    let availability = Arc::new(Availability::new(Arc::clone(&node)));
+    let stop = watch::Sender::new(());
     let election_timeout = settings.service.election_timeout;
     let routes = MemberRoutes::new(&node, &settings, recorder, &availability);
     let [client_slots, metrics_slots] =
@@ -90,7 +90,8 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
         tracing::info!(%url, address = %socket.local_addr()?, "listening for clients");
         let listener =
             HttpListener::new(routes.of_port(purpose, tls.is_some()), tls, settings.connection);
-        let (availability, stop) = (Arc::clone(&availability), stop.subscribe());
+        let availability = Arc::clone(&availability);
+        let stop = stop.subscribe();
         tokio::spawn(async move {
             if is_for_clients {
                 let start = availability.wait_for_start();

@@ -40,7 +40,8 @@ pub(super) async fn complete_moves(
             continue;
         }
         let Ok(list) = node.members().list_local().await else { continue };
-        let (is_alone, mut previous) = (list.members.len() == 1, std::mem::take(&mut moves));
+        let is_alone = list.members.len() == 1;
+        let mut previous = std::mem::take(&mut moves);
         for member in list.members {
             let is_moving = advertised_peer_urls(&member.address) != member.address;
             if is_moving && (is_alone || member.id != node.id()) {

@@ -77,7 +77,8 @@ fn flag(setting: &Setting) -> Arg {
 
 /// Gives each flag two dashes and its name in the table. In Go, a flag can also have one dash.
 fn normalize(args: impl IntoIterator<Item = String>) -> Result<Vec<String>> {
-    let (mut args, mut result) = (args.into_iter().peekable(), Vec::new());
+    let mut args = args.into_iter().peekable();
+    let mut result = Vec::new();
     while let Some(arg) = args.next() {
         let flag = arg.strip_prefix("--").or(arg.strip_prefix('-')).unwrap_or_default();
         let (name, value) = flag.split_at(flag.find('=').unwrap_or(flag.len()));

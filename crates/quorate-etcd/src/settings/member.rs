@@ -93,7 +93,8 @@ impl MemberSettings {
         let name = &self.name;
         let missing = || format!("initial-cluster has no member {name:?}: add it, or set name");
         let urls = self.initial_cluster.get(name).with_context(missing)?;
-        let (listed, advertised) = (member_address(urls), member_address(&self.peer_urls));
+        let listed = member_address(urls);
+        let advertised = member_address(&self.peer_urls);
         ensure!(
             are_same(urls, &self.peer_urls),
             "initial-advertise-peer-urls is {advertised}: it must be {listed}, as in \

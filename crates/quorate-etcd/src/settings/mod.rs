@@ -122,8 +122,8 @@ impl ServerSettings {
             values.is_set("initial-advertise-peer-urls") || !values.is_true("force-peer-urls"),
             "force-peer-urls is true: initial-advertise-peer-urls must be set too"
         );
-        let (client_urls, advertised) =
-            (values.urls("listen-client-urls")?, values.urls("advertise-client-urls")?);
+        let client_urls = values.urls("listen-client-urls")?;
+        let advertised = values.urls("advertise-client-urls")?;
         let default = values.default_of("advertise-client-urls");
         let detected = url::detect_url(&advertised, default, &client_urls);
         Ok(Self {

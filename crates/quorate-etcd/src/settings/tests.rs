@@ -376,7 +376,8 @@ fn the_socket_options_are_a_section_of_the_file() {
 
 #[test]
 fn only_the_state_new_founds_a_cluster() {
-    let (founds, existing) = ("found_if_all_empty: true", "--initial-cluster-state existing");
+    let founds = "found_if_all_empty: true";
+    let existing = "--initial-cluster-state existing";
     assert_config(PAIR, &["autopilot: false", "seeds: [\"http://b:1\"]", "voters: Some(2)"]);
     assert_eq!(configs_with("", founds), [true, false]);
     assert_eq!(configs_with("--listen-peer-urls http://a:1", founds), [false; 2]);
@@ -387,7 +388,8 @@ fn only_the_state_new_founds_a_cluster() {
 
 #[test]
 fn an_added_member_accepts_every_token_and_a_member_with_data_ignores_the_flag() {
-    let (any, token) = ("cluster_token: \"*\"", format!("{PAIR} --initial-cluster-token t"));
+    let any = "cluster_token: \"*\"";
+    let token = format!("{PAIR} --initial-cluster-token t");
     assert_eq!(configs_with(&token, any), [false, true]);
     assert_eq!(configs_with(&format!("{token} --initial-cluster-state existing"), any), [true; 2]);
 }

@@ -95,7 +95,8 @@ fn identity(values: &SettingValues, prefix: &str) -> Result<Option<(PathBuf, Pat
 /// In Go, the list has no effect on TLS 1.3. Here it has one only if it names a suite of TLS 1.3.
 fn cipher_suites(values: &SettingValues) -> Result<Vec<SupportedCipherSuite>> {
     let version = |name| values.choice(name, &["TLS1.2", "TLS1.3"]);
-    let (min, max) = (version("tls-min-version")?, version("tls-max-version")?);
+    let min = version("tls-min-version")?;
+    let max = version("tls-max-version")?;
     ensure!(min <= max, "tls-min-version is {min}: it must be at most tls-max-version, {max}");
     let is_listed =
         |suite: &SupportedCipherSuite| values.list("cipher-suites").any(|it| is_named(suite, it));

@@ -28,7 +28,8 @@ pub(super) fn missed_protection(name: &str) -> Option<&'static str> {
         name.split(['-', '_']).filter(|word| !is_filler(word)).map(String::from).collect()
     };
     let is_near = |protection: &&str| {
-        let (own, other) = (essence(protection), essence(name));
+        let own = essence(protection);
+        let other = essence(name);
         letters(name) == letters(protection)
             || is_typo(&other, &own)
             || (name.contains(['-', '_']) && key_words(name) == key_words(protection))
@@ -40,7 +41,8 @@ pub(super) fn missed_protection(name: &str) -> Option<&'static str> {
 
 /// Returns whether `name` differs from `setting` only in its separators and in a few letters.
 pub(super) fn is_typo(name: &str, setting: &str) -> bool {
-    let (name, setting) = (letters(name), letters(setting));
+    let name = letters(name);
+    let setting = letters(setting);
     strsim::osa_distance(&name, &setting) <= (setting.len() / LETTERS_PER_TYPO).min(2)
 }
 

@@ -50,12 +50,14 @@ impl FromStr for Url {
             let (scheme, rest) = text.split_once("://")?;
             if matches!(scheme, "unix" | "unixs") {
                 let name = rest.split([':', '/']).next().filter(|name| !name.is_empty());
-                let (host, path) = (name.unwrap_or("localhost").to_owned(), Some(rest.to_owned()));
+                let host = name.unwrap_or("localhost").to_owned();
+                let path = Some(rest.to_owned());
                 let url = Self { is_https: scheme == "unixs", host, port: 0, path };
                 return (!rest.is_empty()).then_some(url);
             }
             let (host, port) = rest.trim_end_matches('/').rsplit_once(':')?;
-            let (is_https, port) = (scheme == "https", port.parse().ok()?);
+            let is_https = scheme == "https";
+            let port = port.parse().ok()?;
             (is_https || scheme == "http").then(|| Self {
                 is_https,
                 host: host.to_owned(),

@@ -230,7 +230,8 @@ impl SettingValues {
     /// Returns each URL once. A template such as `$IP,127.0.0.1` can repeat one.
     pub(crate) fn urls(&self, name: &str) -> Result<Vec<Url>> {
         let urls = self.list(name).map(str::parse).collect::<Result<Vec<Url>>>();
-        let (mut urls, mut seen) = (urls.context(name.to_owned())?, BTreeSet::new());
+        let mut urls = urls.context(name.to_owned())?;
+        let mut seen = BTreeSet::new();
         urls.retain(|url| seen.insert(url.clone()));
         Ok(urls)
     }

@@ -41,7 +41,8 @@ fn add_entries(
     }
     for (key, value) in mapping {
         // Go ignores the case of keys.
-        let (path, key) = (format!("{parent}{key}"), key.to_lowercase());
+        let path = format!("{parent}{key}");
+        let key = key.to_lowercase();
         let section = prefix.and_then(|_| section_prefix(parent, &key));
         let name = flag_name(prefix.unwrap_or_default(), &key);
         match value {

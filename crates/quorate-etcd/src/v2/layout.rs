@@ -196,7 +196,9 @@ impl V2Node {
         let action = fields.next()?;
         let action = V2Action::WRITES.into_iter().find(|it| it.name() == action);
         let mut number = || parse_number(fields.next()?.as_bytes());
-        let (created, written_ns, deadline_ns) = (number()?, number()?, number());
+        let created = number()?;
+        let written_ns = number()?;
+        let deadline_ns = number();
         Some(Self { value, action, created, modified: 0, written_ns, deadline_ns })
     }
 

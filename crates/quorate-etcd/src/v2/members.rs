@@ -55,13 +55,15 @@ async fn add(State(api): State<Arc<V2Api>>, request: Request) -> MembersResult {
 }
 
 async fn remove(State(api): State<Arc<V2Api>>, request: Request) -> MembersResult {
-    let (mut cluster, id) = (api.calls_for(&request).cluster(), member_id(&request)?);
+    let mut cluster = api.calls_for(&request).cluster();
+    let id = member_id(&request)?;
     cluster.member_remove(pb::MemberRemoveRequest { id }).await?;
     Ok(api.with_status_headers(StatusCode::NO_CONTENT.into_response()))
 }
 
 async fn update(State(api): State<Arc<V2Api>>, request: Request) -> MembersResult {
-    let (mut cluster, id) = (api.calls_for(&request).cluster(), member_id(&request)?);
+    let mut cluster = api.calls_for(&request).cluster();
+    let id = member_id(&request)?;
     let peer_urls = peer_urls(request).await?;
     cluster.member_update(pb::MemberUpdateRequest { id, peer_urls }).await?;
     Ok(api.with_status_headers(StatusCode::NO_CONTENT.into_response()))
@@ -91,7 +93,8 @@ async fn own_statistics(State(api): State<Arc<V2Api>>, request: Request) -> Memb
 
 /// Succeeds only on the leader, which is how load balancers find it.
 async fn leader_statistics(State(api): State<Arc<V2Api>>, request: Request) -> MembersResult {
-    let (members, status) = (read_members(&api, request).await?, api.node.status());
+    let members = read_members(&api, request).await?;
+    let status = api.node.status();
     if visible_leader(&status) != Some(status.id) {
         return Err(MembersError(StatusCode::FORBIDDEN, "not current leader".into()));
     }

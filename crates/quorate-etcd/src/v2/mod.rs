@@ -131,7 +131,8 @@ impl V2Api {
         (index, json): (i64, Bytes),
         again: impl FnOnce(GrpcCalls) -> F,
     ) -> Result<Response, V2Error> {
-        let (bytes, reserve) = (json.len(), |bytes| self.budget.reserve(&calls.connection, bytes));
+        let reserve = |bytes| self.budget.reserve(&calls.connection, bytes);
+        let bytes = json.len();
         if let Some(reservation) = reserve(bytes).now_or_never() {
             return Ok(json_response(status, index, reservation.send(json)));
         }
@@ -153,7 +154,8 @@ impl V2Api {
     }
 
     fn with_status_headers(&self, mut response: Response) -> Response {
-        let (status, headers) = (self.node.status(), response.headers_mut());
+        let status = self.node.status();
+        let headers = response.headers_mut();
         let cluster = HeaderValue::try_from(format!("{:x}", status.cluster.get()));
         headers.insert("x-etcd-cluster-id", cluster.expect("digits are a valid header"));
         headers.insert("x-raft-index", status.raft.commit.get().into());

@@ -76,7 +76,8 @@ impl V2Api {
             PathLookup { path: path.clone(), revision: result.revision, depth: 0, last: None };
         for kv in result.ranges.into_iter().map_while(|mut range| range.kvs.pop()) {
             let is_directory = V2Node::decode(&kv).is_directory();
-            (lookup.depth, lookup.last) = (lookup.depth + 1, Some(kv));
+            lookup.depth = lookup.depth + 1;
+            lookup.last = Some(kv);
             if !is_directory {
                 break;
             }
@@ -99,14 +100,16 @@ impl V2Api {
         calls: &GrpcCalls,
         request: &KeysRequest,
     ) -> Result<(i64, Bytes), V2Error> {
-        let (nodes, directory) = (&self.layout.nodes, &request.path);
+        let nodes = &self.layout.nodes;
+        let directory = &request.path;
         let all = KeySpan::below(&nodes.key(directory));
-        let (limit, serializable) =
-            (if request.recursive { 0 } else { PAGE_KEYS }, !request.quorum);
+        let limit = if request.recursive { 0 } else { PAGE_KEYS };
+        let serializable = !request.quorum;
         let first = pb::RangeRequest { limit, serializable, ..all.clone().range() };
         let (lookup, mut page) = self.look_up(calls, directory, first).await?;
         let node = (directory.depth() > 0).then(|| lookup.existing_node()).transpose()?;
-        let (revision, child_depth) = (lookup.revision, directory.depth() + 1);
+        let revision = lookup.revision;
+        let child_depth = directory.depth() + 1;
         let mut kvs = Vec::new();
         while let Some(last) = page.kvs.last().filter(|_| page.more) {
             let rest = match nodes.path(&last.key) {
@@ -125,7 +128,9 @@ impl V2Api {
 
         let is_large = kvs.len() > MAX_INLINE_KEYS
             || kvs.iter().map(|kv| kv.value.len()).sum::<usize>() > MAX_INLINE_BYTES;
-        let (nodes, directory, recursive) = (nodes.clone(), directory.clone(), request.recursive);
+        let nodes = nodes.clone();
+        let directory = directory.clone();
+        let recursive = request.recursive;
         let convert = move || {
             let listed = |kv: &KeyValue| {
                 let path = nodes.path(&kv.key).filter(|path| !path.is_hidden_in(&directory))?;

@@ -56,8 +56,10 @@ impl KeysRequest {
         let recursive = form.switch("recursive")?;
         // Every listing is sorted.
         form.switch("sorted")?;
-        let (wait, dir) = (form.switch("wait")?, form.switch("dir")?);
-        let (quorum, stream) = (form.switch("quorum")?, form.switch("stream")?);
+        let wait = form.switch("wait")?;
+        let dir = form.switch("dir")?;
+        let quorum = form.switch("quorum")?;
+        let stream = form.switch("stream")?;
         if wait && method != Method::GET {
             let cause = r#""wait" can only be used with GET requests"#;
             return Err(V2ErrorCode::InvalidField.because(cause));

@@ -55,8 +55,8 @@ pub(super) fn listing_json(
 ) -> Bytes {
     // The order of the keys differs: `a-b/` is before `a/`.
     contents.sort_by(|one, other| one.0.cmp(&other.0));
-    let (mut json, mut contents) =
-        (NodeWriter::new("get", now_ns), contents.into_iter().peekable());
+    let mut json = NodeWriter::new("get", now_ns);
+    let mut contents = contents.into_iter().peekable();
     if let Some(node) = node {
         json.tree(path, node, &mut contents);
     } else {

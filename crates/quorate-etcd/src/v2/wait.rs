@@ -116,14 +116,17 @@ impl ChangeWaiter {
     async fn convert(&mut self, event: Event) -> Result<Option<V2Change>, Status> {
         let is_deletion = event.r#type() == EventType::Delete;
         let kv = event.kv.unwrap_or_default();
-        let (revision, prev) = (kv.mod_revision, event.prev_kv.as_ref().map(V2Node::decode));
+        let revision = kv.mod_revision;
+        let prev = event.prev_kv.as_ref().map(V2Node::decode);
         let Some(path) = self.api.layout.nodes.path(&kv.key) else { return Ok(None) };
         if prev.is_none() && kv.version != 1 {
             return Err(history_is_gone());
         }
         if !is_deletion {
             let node = V2Node::decode(&kv);
-            let (action, time_ns, node) = (node.action, node.written_ns, Some(node));
+            let action = node.action;
+            let time_ns = node.written_ns;
+            let node = Some(node);
             return Ok(action.map(|action| V2Change {
                 action,
                 path,

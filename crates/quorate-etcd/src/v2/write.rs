@@ -72,7 +72,8 @@ impl V2Api {
         };
         let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
         let revision = change.revision;
-        (change.node, change.prev) = (None, None);
+        change.node = None;
+        change.prev = None;
         let again =
             |calls| async move { Ok((revision, self.with_nodes(&calls, change).await?.to_json())) };
         self.respond(calls, status, (revision, json), again).await
@@ -112,7 +113,8 @@ impl V2Api {
         request: &KeysRequest,
         attempt: i64,
     ) -> Result<Option<V2Change>, V2Error> {
-        let (action, mut plan) = (request.action(), WritePlan::default());
+        let action = request.action();
+        let mut plan = WritePlan::default();
         let (lookup, has_contents) = if request.method == Method::POST {
             (self.next_in_order(calls, &request.path, attempt, &mut plan).await?, false)
         } else {
@@ -122,7 +124,8 @@ impl V2Api {
             (lookup, contents.count > 0)
         };
         let prev = check(request, &lookup, has_contents)?;
-        let (key, time_ns) = (self.layout.nodes.key(&lookup.path), wall_clock_ns());
+        let key = self.layout.nodes.key(&lookup.path);
+        let time_ns = wall_clock_ns();
         plan.conditions.extend(self.conditions(request, &lookup));
         // The conditions can allow a later version of a file than the one that was read.
         plan.ops.push(request_op::Request::RequestRange(KeySpan::key(key.clone()).range()));

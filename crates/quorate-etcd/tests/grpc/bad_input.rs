@@ -18,7 +18,8 @@ async fn call(
 ) -> Result<(), Status> {
     let mut client = tonic::client::Grpc::new(member.channel.clone());
     client.ready().await.unwrap();
-    let (path, codec) = (PathAndQuery::from_static(path), ProstCodec::<_, ()>::default());
+    let path = PathAndQuery::from_static(path);
+    let codec = ProstCodec::<_, ()>::default();
     client.unary(Request::new(message), path, codec).await.map(drop)
 }
 
@@ -50,7 +51,8 @@ async fn malformed_and_oversized_messages_are_refused() {
 #[tokio::test]
 async fn unknown_values_of_enumerations_are_refused() {
     let member = TestMember::single().await;
-    let (mut kv, invalid) = (member.kv(), Code::InvalidArgument);
+    let mut kv = member.kv();
+    let invalid = Code::InvalidArgument;
     for (sort_target, sort_order) in [(9, 0), (0, -1)] {
         let read = kv.range(pb::RangeRequest { sort_target, sort_order, ..range("k", "") }).await;
         assert_fails(read, invalid, "etcdserver: invalid sort option");
@@ -86,7 +88,8 @@ async fn a_slow_reader_costs_only_a_cursor() {
     let member = TestMember::single_with(|config| config.max_pinned_revisions(0)).await;
     let mut stream = member.watch_stream().await;
     stream.create(watch("k", "")).await;
-    let (value, mut last) = ("v".repeat(60_000), 0);
+    let value = "v".repeat(60_000);
+    let mut last = 0;
     for _ in 0..100 {
         last = member.put("k", &value).await;
     }

@@ -43,7 +43,8 @@ async fn closed_at(connection: &ClientConnection, send: impl Fn()) -> Option<u64
 
 #[test]
 fn one_connection_cannot_take_the_whole_budget() {
-    let (budget, [greedy, other]) = (ResponseBudget::default(), <[_; 2]>::default());
+    let budget = ResponseBudget::default();
+    let [greedy, other] = <[_; 2]>::default();
     let reserve = |connection| try_reserve(&budget, connection, Unary, MIB);
     let held: Vec<_> = (0..100).map_while(|_| reserve(&greedy)).collect();
     assert_eq!(held.len(), 16);
@@ -52,7 +53,8 @@ fn one_connection_cannot_take_the_whole_budget() {
 
 #[test]
 fn a_response_above_the_budget_runs_alone_among_the_large_ones() {
-    let (budget, [one, other]) = (ResponseBudget::default(), <[_; 2]>::default());
+    let budget = ResponseBudget::default();
+    let [one, other] = <[_; 2]>::default();
     let reserve = |connection, bytes| try_reserve(&budget, connection, Unary, bytes);
     let large = reserve(&one, 5 * MIB).unwrap();
     assert!(reserve(&other, 900 * MIB).is_none());
@@ -84,7 +86,8 @@ async fn a_client_that_delays_another_response_must_read_a_mebibyte_each_second(
     for (huge_bytes, small_bytes, expected) in
         [(5 * MIB - 1, 1, Some(10)), (5 * MIB, 1, None), (0, 5 * MIB, Some(10))]
     {
-        let (budget, [one, other]) = (ResponseBudget::default(), <[_; 2]>::default());
+        let budget = ResponseBudget::default();
+        let [one, other] = <[_; 2]>::default();
         let [huge, small] = [900 * MIB, MIB].map(|bytes| {
             ResponseInFlight::start(try_reserve(&budget, &one, Unary, bytes).unwrap())
         });
@@ -113,7 +116,8 @@ fn arrive(member: &Arc<AtomicUsize>, on: &ClientConnection, len: usize) -> Resul
 
 #[test]
 fn large_requests_have_a_limit_for_each_connection_and_for_all() {
-    let (member, connections) = (Arc::default(), <[ClientConnection; 5]>::default());
+    let member = Arc::default();
+    let connections = <[ClientConnection; 5]>::default();
     let fill = |on| (0..99).map_while(|_| arrive(&member, on, MIB).ok()).collect::<Vec<_>>();
     let calls = connections.each_ref().map(fill);
     assert_eq!(calls.each_ref().map(Vec::len), [32, 32, 32, 32, 1]);

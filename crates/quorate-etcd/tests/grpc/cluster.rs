@@ -32,7 +32,8 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, text: &str) {
 #[tokio::test]
 async fn changes_of_the_members_have_the_errors_of_etcd() {
     let member = TestMember::single().await;
-    let (own, mut cluster) = (member.node.id().get(), member.cluster());
+    let own = member.node.id().get();
+    let mut cluster = member.cluster();
     let urls = ["http://a:2".to_owned(), "https://a:3".to_owned()];
     let attributes = member.node.store().attributes();
     attributes.put("client-urls/1", "http://former:1").await.unwrap();
@@ -83,13 +84,15 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
     a.cluster().member_add(pb::MemberAddRequest { peer_urls, is_learner: true }).await.unwrap();
     let b = a.start_invited(|config| config).await;
     b.node.wait_ready(PATIENCE).await.unwrap();
-    let (id, changes) = (b.node.id(), a.node.members().watch());
+    let id = b.node.id();
+    let changes = a.node.members().watch();
     while changes.next().timeout(PATIENCE).await.unwrap().get(id).unwrap().role
         == MemberRole::Invited
     {}
     assert!(b.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner().is_learner);
 
-    let (id, peer_urls) = (id.get(), vec!["http://b:2".to_owned()]);
+    let id = id.get();
+    let peer_urls = vec!["http://b:2".to_owned()];
     a.cluster().member_update(pb::MemberUpdateRequest { id, peer_urls }).await.unwrap();
     // The address of an updated member contains its former URLs too.
     let list = a.node.members().list().await.unwrap();
@@ -131,8 +134,8 @@ async fn each_stream_that_requires_a_leader_ends_without_one() {
     let mut empty = member.watch_stream_with(true).await.unwrap().responses;
     let renewals = member.lease().lease_keep_alive(with_leader(stream::pending())).await;
     let observer = member.election().observe(with_leader(LeaderRequest { name: bytes("e") })).await;
-    let (mut renewals, mut observer) =
-        (renewals.unwrap().into_inner(), observer.unwrap().into_inner());
+    let mut renewals = renewals.unwrap().into_inner();
+    let mut observer = observer.unwrap().into_inner();
 
     member.isolate();
     assert_fails(next(&mut empty).await.unwrap(), Code::Unavailable, NO_LEADER);
@@ -166,14 +169,16 @@ async fn without_a_leader_only_local_calls_succeed() {
     member.isolate();
     assert_fails(next(&mut stream.responses).await.unwrap(), Code::Unavailable, NO_LEADER);
     assert_fails(member.watch_stream_with(true).await.map(drop), Code::Unavailable, NO_LEADER);
-    let (mut kv, local) = (member.kv(), pb::RangeRequest { serializable: true, ..range("k", "") });
+    let mut kv = member.kv();
+    let local = pb::RangeRequest { serializable: true, ..range("k", "") };
     assert_fails(kv.range(with_leader(local.clone())).await, Code::Unavailable, NO_LEADER);
     kv.range(local.clone()).await.unwrap();
     kv.txn(txn([RequestRange(local.clone())])).await.unwrap();
     let status = member.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.leader, status.errors), (0, vec![NO_LEADER.to_owned()]));
 
-    let (mut other, mixed) = (member.kv(), txn([local, range("k", "")].map(RequestRange)));
+    let mut other = member.kv();
+    let mixed = txn([local, range("k", "")].map(RequestRange));
     let (read, write) = tokio::join!(kv.txn(mixed), other.put(put("k", "v")));
     assert_fails(read, Code::Unavailable, "etcdserver: request timed out");
     assert_fails(write, Code::Unavailable, "etcdserver: request timed out");

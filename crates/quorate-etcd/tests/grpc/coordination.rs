@@ -64,7 +64,8 @@ async fn an_observer_sees_each_leader_and_each_value() {
         let mut client = member.election();
         async move { client.campaign(request).await.unwrap().into_inner().leader }
     };
-    let (mut client, name) = (member.election(), LeaderRequest { name: bytes("e") });
+    let mut client = member.election();
+    let name = LeaderRequest { name: bytes("e") };
     member.put("e/other", "no candidate").await;
     assert_fails(client.leader(name.clone()).await, Code::Unknown, "election: no leader");
     member.grant(1, 600).await.unwrap();

@@ -197,7 +197,8 @@ pub fn delete(key: &str, end: &str) -> pb::DeleteRangeRequest {
 }
 
 pub fn watch(key: &str, end: &str) -> pb::WatchCreateRequest {
-    let (key, range_end) = (bytes(key), bytes(end));
+    let key = bytes(key);
+    let range_end = bytes(end);
     pb::WatchCreateRequest { key, range_end, ..pb::WatchCreateRequest::default() }
 }
 

@@ -26,7 +26,8 @@ async fn ranges_have_the_options_of_etcd() {
     assert_eq!(update.into_inner().prev_kv.unwrap().value, "3");
 
     let all = || range("a", "\0");
-    let (by_create, descend) = (SortTarget::Create.into(), SortOrder::Descend.into());
+    let by_create = SortTarget::Create.into();
+    let descend = SortOrder::Descend.into();
     for (request, expected) in [
         (all(), "a2b4c1"),
         (pb::RangeRequest { limit: 2, serializable: true, ..all() }, "a2b4 more"),
@@ -206,7 +207,8 @@ async fn renewals_of_a_stream_share_log_entries_and_keep_their_order() {
 #[tokio::test]
 async fn both_branches_may_write_the_same_key() {
     let member = TestMember::single().await;
-    let (write, remove) = (RequestPut(put("k", "v")), RequestDeleteRange(delete("a", "z")));
+    let write = RequestPut(put("k", "v"));
+    let remove = RequestDeleteRange(delete("a", "z"));
     for (then, or_else) in [(&write, &write), (&write, &remove), (&remove, &write)] {
         let failure = txn([or_else.clone()]).success;
         member.kv().txn(pb::TxnRequest { failure, ..txn([then.clone()]) }).await.unwrap();

@@ -20,7 +20,8 @@ const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// Makes a request for the alarm NOSPACE, and returns the members in the response.
 async fn alarm(member: &TestMember, action: AlarmAction, member_id: u64) -> Vec<u64> {
-    let (action, alarm) = (action.into(), AlarmType::Nospace.into());
+    let action = action.into();
+    let alarm = AlarmType::Nospace.into();
     let response = member.maintenance().alarm(pb::AlarmRequest { action, member_id, alarm }).await;
     response.unwrap().into_inner().alarms.iter().map(|alarm| alarm.member_id).collect()
 }
@@ -45,7 +46,8 @@ async fn two_members_with_different_states_report_the_alarm_corrupt() {
         }
     };
     tokio::time::timeout(PATIENCE, raised).await.unwrap();
-    let (member_id, corrupt) = (b.node.id().get(), AlarmType::Corrupt.into());
+    let member_id = b.node.id().get();
+    let corrupt = AlarmType::Corrupt.into();
     assert_eq!(list().await.into_inner().alarms, [pb::AlarmMember { member_id, alarm: corrupt }]);
     assert!(alarm(&b, AlarmAction::Get, 0).await.is_empty(), "it is not NOSPACE");
     let status = b.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner();
@@ -57,7 +59,9 @@ async fn two_members_with_different_states_report_the_alarm_corrupt() {
 #[tokio::test]
 async fn the_alarm_rejects_new_data_until_it_is_disarmed() {
     let member = TestMember::single_with(|config| config.quota_bytes(100_000)).await;
-    let (id, mut kv, value) = (member.node.id().get(), member.kv(), "v".repeat(60_000));
+    let id = member.node.id().get();
+    let mut kv = member.kv();
+    let value = "v".repeat(60_000);
     member.grant(1, 600).await.unwrap();
     member.put("a", &value).await;
     assert_fails(kv.put(put("b", &value)).await, Code::ResourceExhausted, NO_SPACE);
@@ -90,7 +94,9 @@ async fn the_alarm_of_a_full_disk_ends_by_itself_after_a_compaction() {
         config.vfs(std::sync::Arc::new(disk)).segment_bytes(64 << 10).retain_all(true)
     })
     .await;
-    let (id, mut kv, value) = (member.node.id().get(), member.kv(), "v".repeat(20_000));
+    let id = member.node.id().get();
+    let mut kv = member.kv();
+    let value = "v".repeat(20_000);
     let mut polls = tokio::time::interval(Duration::from_millis(20));
     let scenario = async {
         let mut revision = 0;
@@ -171,8 +177,8 @@ async fn authentication_is_disabled() {
 #[tokio::test]
 async fn a_member_is_healthy_until_it_closes() {
     let member = TestMember::single().await;
-    let (mut health, all) =
-        (HealthClient::new(member.channel.clone()), HealthCheckRequest::default);
+    let mut health = HealthClient::new(member.channel.clone());
+    let all = HealthCheckRequest::default;
     assert_eq!(health.check(all()).await.unwrap().into_inner().status(), ServingStatus::Serving);
     let unknown = health.check(HealthCheckRequest { service: "other".into() }).await;
     assert_fails(unknown, Code::NotFound, "unknown service");

@@ -29,9 +29,12 @@ fn logins_are_limited_for_each_connection_and_for_the_member() {
 /// The runtime of this test has one thread, which the work must not block.
 #[tokio::test]
 async fn cancelled_logins_keep_their_threads_until_the_work_ends_and_delay_no_new_password() {
-    let (hasher, connection) = (PasswordHasher::new(4), ClientConnection::default());
-    let (permit, gate) = (hasher.admit_login(&connection).unwrap(), Arc::new(RwLock::new(())));
-    let (closed, processors) = (gate.write().await, std::thread::available_parallelism().unwrap());
+    let hasher = PasswordHasher::new(4);
+    let connection = ClientConnection::default();
+    let permit = hasher.admit_login(&connection).unwrap();
+    let gate = Arc::new(RwLock::new(()));
+    let closed = gate.write().await;
+    let processors = std::thread::available_parallelism().unwrap();
     for _ in 0..=processors.get() {
         let gate = Arc::clone(&gate);
         assert!(permit.run(move || drop(gate.blocking_read())).now_or_never().is_none());

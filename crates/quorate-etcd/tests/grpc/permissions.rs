@@ -77,7 +77,8 @@ async fn each_call_needs_its_permissions() {
     let prev = |name| with(key(name), "prev_kv", true);
     let leader = |name| json!({ "leader": key(name) });
     let id = |id: i64| json!({ "ID": id, "keys": true });
-    let (anyone, forger) = (root.with_token(""), root.with_token("forged"));
+    let anyone = root.with_token("");
+    let forger = root.with_token("forged");
     for (path, allowed, denied) in [
         ("kv/range", keys("r/", "s"), keys("r/", "t")),
         ("kv/range", key("a/"), with(keys("w/", "w0"), "count_only", true)),

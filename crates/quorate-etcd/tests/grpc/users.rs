@@ -207,7 +207,8 @@ async fn a_user_reads_only_its_own_records() {
     for (kind, key) in [("READWRITE", "z"), ("READ", "k"), ("WRITE", "z")] {
         root.permit("a", kind, key, "").await;
     }
-    let (a, b) = (root.log_in("a").await, root.log_in("b").await);
+    let a = root.log_in("a").await;
+    let b = root.log_in("b").await;
     let expected = json!([key("k"), with(key("z"), "permType", "WRITE")]);
     assert_eq!(b.ok("auth/role/get", json!({ "role": "a" })).await["perm"], expected);
     assert_eq!(b.ok("auth/user/get", json!({ "name": "b" })).await["roles"], json!(["a", "b"]));
@@ -227,7 +228,8 @@ async fn concurrent_changes_and_writes_through_two_instances_all_succeed() {
     let member = TestMember::single().await;
     let first = AuthSession::of(&member, &AUTH).enable().await;
     let both = [AuthSession::of(&member, &AUTH).with_token(&first.token), first];
-    let (before, both) = (both[0].revision().await, &both);
+    let before = both[0].revision().await;
+    let both = &both;
     let callers = (0..24).map(|number| async move {
         both[number % 2].permit("root", "READ", &format!("k{number}"), "").await;
         both[number % 2].ok("kv/put", key("k")).await;

@@ -186,7 +186,8 @@ async fn concurrent_writes_are_atomic() {
     let clients = [V2Client::of(&member), V2Client::of(&member)];
     let all = async |line: &str| {
         join_all((0..24).map(|n| {
-            let (client, line) = (&clients[n % 2], line.replace('N', &n.to_string()));
+            let client = &clients[n % 2];
+            let line = line.replace('N', &n.to_string());
             async move { client.call(&line).await }
         }))
         .await
@@ -248,7 +249,8 @@ async fn keys_can_be_deleted_during_an_alarm() {
     let client = V2Client::of(&member);
     client.node("PUT /d/a value=1").await;
     let mut changes = client.changes("/", "recursive=true").await;
-    let (action, alarm) = (AlarmAction::Activate.into(), pb::AlarmType::Nospace.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = pb::AlarmType::Nospace.into();
     member.maintenance().alarm(pb::AlarmRequest { action, member_id: 1, alarm }).await.unwrap();
     assert_eq!(client.call("PUT /b value=1").await["errorCode"], 300);
     client.node("DELETE /d?recursive=true").await;
@@ -380,7 +382,8 @@ async fn unread_responses_of_a_connection_wait_for_the_budget() {
 async fn members_are_listed_added_and_removed() {
     let member = TestMember::single().await;
     grpc::publish_client_urls(&member.node, &["http://a:2".into()]).await.unwrap();
-    let (client, id) = (V2Client::of(&member), format!("{:x}", member.node.id().get()));
+    let client = V2Client::of(&member);
+    let id = format!("{:x}", member.node.id().get());
     let send =
         async |method, uri: &str, body| client.send(method, uri, "application/json", body).await;
     let own =

@@ -19,7 +19,8 @@ fn assert_served(mut connection: impl Read + Write) {
     let authorities = ["a:1", "#initially=[http://a:1]", "http://a:1", "/run/etcd.sock"];
     for (stream, authority) in (1..).step_by(2).zip(authorities) {
         let length = |bytes: &[u8]| u8::try_from(bytes.len()).unwrap();
-        let (start, authority) = (b"\x82\x86\x04\x08/version\x41", authority.as_bytes());
+        let start = b"\x82\x86\x04\x08/version\x41";
+        let authority = authority.as_bytes();
         let block = [start, &[length(authority)][..], authority].concat();
         let header = [0, 0, length(&block), HEADERS, 5, 0, 0, 0, stream];
         connection.write_all(&[&header, &*block].concat()).unwrap();
@@ -39,7 +40,8 @@ fn assert_served(mut connection: impl Read + Write) {
 
 #[test]
 fn every_authority_is_served_with_and_without_tls() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("https"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("https");
     make_certificates(dir.path(), &[&member]);
     let plain = reserve_address();
     let flags = "--cert-file tls/a.pem --key-file tls/a.key --listen-metrics-urls";

@@ -110,7 +110,8 @@ async fn stop_with_pending_writes(stops_leader: bool, signal: ProcessSignal) {
     let (own, leader) = own_and_leader(&connect(&members[0].client)).await;
     let index = usize::from((own == leader) != stops_leader);
     let member = &members[index];
-    let (mut stopped, other) = (cluster.take(member.name), cluster.take(members[1 - index].name));
+    let mut stopped = cluster.take(member.name);
+    let other = cluster.take(members[1 - index].name);
     let channel = connect(&member.client);
     put(&channel, "a", 0).await;
 
@@ -139,7 +140,8 @@ async fn a_leader_completes_its_writes_at_sigint() {
 
 async fn a_member_that_stops_withdraws_its_waiting_clients() {
     let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
-    let (staying, stopping) = (connect(&members[0].client), connect(&members[2].client));
+    let staying = connect(&members[0].client);
+    let stopping = connect(&members[2].client);
     let lock = async |channel: Channel| {
         let grant = pb::LeaseGrantRequest { ttl: 3600, id: 0 };
         let lease = LeaseClient::new(channel.clone()).lease_grant(grant).await?.into_inner().id;

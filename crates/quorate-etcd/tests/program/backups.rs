@@ -32,7 +32,8 @@ fn clusters_are_restored() {
 
 pub async fn download(channel: Channel) -> Vec<u8> {
     let parts = MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await;
-    let (mut parts, mut file) = (parts.unwrap().into_inner(), Vec::new());
+    let mut parts = parts.unwrap().into_inner();
+    let mut file = Vec::new();
     while let Some(part) = parts.message().await.unwrap() {
         file.extend(part.blob);
     }
@@ -58,7 +59,8 @@ async fn a_member_that_restarts_without_a_quorum_saves_its_data() {
 }
 
 async fn a_snapshot_begins_a_cluster_of_several_members() {
-    let (dir, old) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let old = MemberAddresses::standalone("http");
     let (_program, channel) = old.start_ready(dir.path(), "--name old");
     let revision = put(&channel, "a", 0).await;
     let mut file = download(channel).await;
@@ -90,7 +92,8 @@ fn restore(dir: &Path, member: &MemberAddresses, list: &str) {
 /// BST-20.
 async fn a_member_that_is_restored_beside_a_quorum_joins_it_and_warns() {
     let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
-    let (list, channel) = (initial_cluster(&members), connect(&members[1].client));
+    let list = initial_cluster(&members);
+    let channel = connect(&members[1].client);
     put(&channel, "a", 0).await;
     fs::write(cluster.root().join("snapshot"), download(channel.clone()).await).unwrap();
     put(&channel, "later", 0).await;
@@ -117,7 +120,8 @@ async fn a_member_that_is_restored_beside_a_quorum_joins_it_and_warns() {
 async fn three_restored_members_end_in_one_cluster_and_only_another_snapshot_warns() {
     let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
     let [a, b, c] = &members;
-    let (list, channel) = (initial_cluster(&members), connect(&a.client));
+    let list = initial_cluster(&members);
+    let channel = connect(&a.client);
     put(&channel, "a", 0).await;
     let older = download(channel.clone()).await;
     put(&channel, "b", 0).await;
@@ -151,7 +155,8 @@ async fn three_restored_members_end_in_one_cluster_and_only_another_snapshot_war
 
 async fn empty_members_join_a_restored_one() {
     let (members, mut cluster) = start_cluster(["a", "b"], "");
-    let (list, channel) = (initial_cluster(&members), connect(&members[0].client));
+    let list = initial_cluster(&members);
+    let channel = connect(&members[0].client);
     put(&channel, "a", 0).await;
     fs::write(cluster.root().join("snapshot"), download(channel).await).unwrap();
     members.iter().for_each(|member| cluster.kill(member.name));
@@ -164,7 +169,8 @@ async fn empty_members_join_a_restored_one() {
 
 async fn a_member_that_was_restored_alone_refuses_a_list_with_others() {
     let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
-    let (a, list) = (&members[0], initial_cluster(&members));
+    let a = &members[0];
+    let list = initial_cluster(&members);
     put(&connect(&a.client), "a", 0).await;
     fs::write(cluster.root().join("snapshot"), download(connect(&a.client)).await).unwrap();
     cluster.stop_with("a", ProcessSignal::Terminate);

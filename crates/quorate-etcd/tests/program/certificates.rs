@@ -106,7 +106,8 @@ impl GuardedMember {
     }
 
     fn request_with(&self, config: &Arc<ClientConfig>) -> Result<(), String> {
-        let (mut stream, mut response) = (open_stream(config, &self.member.client), String::new());
+        let mut stream = open_stream(config, &self.member.client);
+        let mut response = String::new();
         let sent = stream.write_all(b"GET /version HTTP/1.0\r\n\r\n");
         let result = sent.and_then(|()| stream.read_to_string(&mut response));
         if response.contains("200 OK") { Ok(()) } else { Err(format!("{result:?}")) }
@@ -144,7 +145,8 @@ pub fn overwrite(path: &Path, content: &[u8]) {
 #[test]
 fn all_files_are_reloaded_however_they_are_replaced() {
     let guarded = GuardedMember::new();
-    let (dir, _program) = (guarded.path(), guarded.start(""));
+    let dir = guarded.path();
+    let _program = guarded.start("");
     let mut previous = "ca";
     for way in ["symlink", "rename", "in-place"] {
         guarded.request(previous, &format!("{previous}-client")).unwrap();
@@ -168,7 +170,8 @@ fn all_files_are_reloaded_however_they_are_replaced() {
 #[test]
 fn a_half_written_file_keeps_only_its_own_previous_content() {
     let guarded = GuardedMember::new();
-    let (dir, mut program) = (guarded.path(), guarded.start(""));
+    let dir = guarded.path();
+    let mut program = guarded.start("");
     guarded.create_authority("next");
     let install = |name: &str, length: usize| {
         let content = fs::read(dir.join("next-tls").join(name)).unwrap();
@@ -215,7 +218,8 @@ fn a_resumed_session_does_not_outlast_its_authority() {
 }
 
 async fn the_time_to_expiry_is_a_metric_and_causes_a_warning() {
-    let (guarded, metrics) = (GuardedMember::new(), reserve_address());
+    let guarded = GuardedMember::new();
+    let metrics = reserve_address();
     let mut program = guarded.start(&format!("--listen-metrics-urls http://{metrics}"));
     let mut params = leaf(&[]);
     params.not_after -= 345 * DAY;
@@ -236,7 +240,8 @@ async fn the_time_to_expiry_is_a_metric_and_causes_a_warning() {
 #[test]
 fn a_rejection_names_the_client_the_cause_and_a_command() {
     let guarded = GuardedMember::new();
-    let (dir, mut program) = (guarded.path(), guarded.start(""));
+    let dir = guarded.path();
+    let mut program = guarded.start("");
     let mut cases = guarded.create_unusual_clients().to_vec();
     create(dir, "purpose", "ca", leaf_for(&[ServerAuth], &[]));
     cases.push(("purpose", "has an extendedKeyUsage without clientAuth"));
@@ -250,7 +255,8 @@ fn a_rejection_names_the_client_the_cause_and_a_command() {
 #[test]
 fn a_certificate_that_is_itself_in_the_trusted_file_is_accepted() {
     let guarded = GuardedMember::new();
-    let (dir, names) = (guarded.path(), guarded.create_unusual_clients().map(|(name, _)| name));
+    let dir = guarded.path();
+    let names = guarded.create_unusual_clients().map(|(name, _)| name);
     create(dir, "purpose", "purpose", leaf_for(&[ServerAuth], &[]));
     fs::copy(dir.join("v1.key"), dir.join("expired.key")).unwrap();
     let files = ["v1.pem", "policies.pem", "marked.pem", "self.pem", "purpose.pem", "expired.pem"];

@@ -116,7 +116,8 @@ async fn a_member_joins_over_tls_and_exits_with_0_when_it_is_removed() {
 
 /// Waits until a series has a value above 0.
 async fn wait_for_metric(member: &MemberAddresses, series: &str) {
-    let (start, mut ticks) = (Instant::now(), tokio::time::interval(Duration::from_millis(100)));
+    let start = Instant::now();
+    let mut ticks = tokio::time::interval(Duration::from_millis(100));
     loop {
         ticks.tick().await;
         let page = http_get(&member.client, "/metrics");

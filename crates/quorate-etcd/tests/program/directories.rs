@@ -16,7 +16,8 @@ pub fn names_in(dir: &Path) -> Vec<String> {
 
 #[tokio::test]
 async fn only_the_directory_member_counts() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
     let data = dir.path().join("a.etcd");
     fs::create_dir(&data).unwrap();
     for name in ["config", "identity", "join.tmp"] {
@@ -43,7 +44,8 @@ async fn only_the_directory_member_counts() {
 
 #[test]
 fn a_separate_log_without_its_member_is_refused() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
     let mut program = member.start(dir.path(), "--wal-dir log");
     program.wait_for(READY);
     program.stop_with(ProcessSignal::Terminate);
@@ -53,9 +55,11 @@ fn a_separate_log_without_its_member_is_refused() {
 
 #[tokio::test]
 async fn a_member_directly_in_the_data_directory_is_refused() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
     member.start_ready(dir.path(), "").0.stop_with(ProcessSignal::Terminate);
-    let (inner, flags) = (dir.path().join("a.etcd/member"), "--data-dir a.etcd/member");
+    let inner = dir.path().join("a.etcd/member");
+    let flags = "--data-dir a.etcd/member";
     member.start(dir.path(), flags).fails_with("contains the snapshots of a member");
     fs::rename(inner.join("snap"), inner.join("snapshots")).unwrap();
     fs::remove_file(inner.join("identity")).unwrap();

@@ -76,7 +76,8 @@ pub struct MemberAddresses {
 
 impl MemberAddresses {
     pub fn new(name: &'static str, scheme: &'static str) -> Self {
-        let (client, peer) = (reserve_address(), reserve_address());
+        let client = reserve_address();
+        let peer = reserve_address();
         Self { name, client, peer, scheme, has_peer_flags: true }
     }
 
@@ -150,8 +151,8 @@ pub fn start_cluster<const N: usize>(
     flags: &str,
 ) -> ([MemberAddresses; N], ProcessCluster) {
     let members = names.map(|name| MemberAddresses::new(name, "http"));
-    let (flags, mut cluster) =
-        (format!("{} {flags}", initial_cluster(&members)), ProcessCluster::new());
+    let flags = format!("{} {flags}", initial_cluster(&members));
+    let mut cluster = ProcessCluster::new();
     for member in &members {
         member.start_in(&mut cluster, &flags);
     }
@@ -167,7 +168,8 @@ pub fn wait_ready(cluster: &mut ProcessCluster) {
 }
 
 pub async fn wait_until(mut is_reached: impl AsyncFnMut() -> bool) {
-    let (start, mut ticks) = (Instant::now(), tokio::time::interval(Duration::from_millis(20)));
+    let start = Instant::now();
+    let mut ticks = tokio::time::interval(Duration::from_millis(20));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !is_reached().await {
         assert!(start.elapsed() < PATIENCE);
@@ -223,7 +225,8 @@ pub async fn put(channel: &Channel, key: &str, lease: i64) -> i64 {
 
 /// Reads all keys at a revision, or at the current one for 0.
 pub async fn range(channel: &Channel, revision: i64) -> Result<pb::RangeResponse, Status> {
-    let (key, range_end) = ("\0".into(), "\0".into());
+    let key = "\0".into();
+    let range_end = "\0".into();
     let request = pb::RangeRequest { key, range_end, revision, ..pb::RangeRequest::default() };
     Ok(KvClient::new(channel.clone()).range(request).await?.into_inner())
 }

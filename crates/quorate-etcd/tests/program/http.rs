@@ -21,7 +21,8 @@ fn a_member_without_a_quorum_answers_over_http() {
 
 #[tokio::test]
 async fn by_default_every_page_may_use_the_gateway() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
     let _program = member.start_ready(dir.path(), "");
     let allowed = "access-control-allow-origin: *";
     let response = http_request(&member.client, STATUS, "Host: any");
@@ -33,7 +34,8 @@ async fn by_default_every_page_may_use_the_gateway() {
 
 #[tokio::test]
 async fn only_the_listed_origins_and_hosts_are_allowed() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
     let metrics = reserve_address();
     let flags = format!(
         "--cors http://page:1 --host-whitelist good,::1 --listen-metrics-urls http://{metrics}"
@@ -56,7 +58,8 @@ async fn only_the_listed_origins_and_hosts_are_allowed() {
 
 #[tokio::test]
 async fn the_gateway_moves_to_its_own_port_or_is_turned_off() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
     let http = reserve_address();
     let program =
         member.start_ready(dir.path(), &format!("--listen-client-http-urls http://{http}"));
@@ -68,7 +71,8 @@ async fn the_gateway_moves_to_its_own_port_or_is_turned_off() {
 }
 
 async fn each_check_of_a_probe_has_a_name() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::new("a", "http");
     let list = format!("--initial-cluster a={},b=http://{}", member.peer_url(), reserve_address());
     let mut program = member.start(dir.path(), &list);
     program.wait_for("listening for clients");
@@ -83,7 +87,8 @@ async fn each_check_of_a_probe_has_a_name() {
 }
 
 async fn a_member_without_a_quorum_breaks_the_connections_of_v2_clients() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::new("a", "http");
     let list = format!("--initial-cluster a={},b=http://{}", member.peer_url(), reserve_address());
     let mut program = member.start(dir.path(), &format!("{list} --enable-v2"));
     program.wait_for("listening for clients");
@@ -97,8 +102,8 @@ async fn a_member_without_a_quorum_breaks_the_connections_of_v2_clients() {
 
 #[test]
 fn idle_clients_cannot_take_all_open_files() {
-    let (dir, [clients, metrics]) =
-        (tempfile::tempdir().unwrap(), [(); 2].map(|()| reserve_address()));
+    let dir = tempfile::tempdir().unwrap();
+    let [clients, metrics] = [(); 2].map(|()| reserve_address());
     let flags = format!(
         "--listen-client-urls http://{clients} --advertise-client-urls http://{clients} \
          --listen-metrics-urls http://{metrics} {TIMERS}"

@@ -38,7 +38,8 @@ fn members_found_join_and_return() {
 
 /// Checks that the cluster has exactly these members, as voters with their current ids and URLs.
 pub async fn assert_members<'a>(members: impl IntoIterator<Item = &'a MemberAddresses>) {
-    let (mut expected, mut listed) = (Vec::new(), Vec::new());
+    let mut expected = Vec::new();
+    let mut listed = Vec::new();
     for member in members {
         let channel = connect(&member.client);
         expected.push(pb::Member {
@@ -82,7 +83,8 @@ async fn a_new_cluster_waits_for_all_members_unless_a_flag_lets_a_majority_begin
     let dir = tempfile::tempdir().unwrap();
     let members @ [a, b, c] = &["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
     let list = initial_cluster(members);
-    let (mut first, mut second) = (a.start(dir.path(), &list), b.start(dir.path(), &list));
+    let mut first = a.start(dir.path(), &list);
+    let mut second = b.start(dir.path(), &list);
     first.wait_for("--found-with-majority");
     second.wait_for("--found-with-majority");
     assert_skipped(a).await;
@@ -121,7 +123,8 @@ async fn a_wiped_member_returns_with_unchanged_flags_and_a_new_id() {
 
 /// MEM-43, CFG-13. The added members do not know the token.
 async fn the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_existing() {
-    let (dir, token) = (tempfile::tempdir().unwrap(), "--initial-cluster-token t");
+    let dir = tempfile::tempdir().unwrap();
+    let token = "--initial-cluster-token t";
     let members @ [a, b, c] = &["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
     let (first, channel) = a.start_ready(dir.path(), token);
     put(&channel, "a", 0).await;
@@ -196,7 +199,8 @@ async fn health_checks_and_stray_connections_do_not_stop_a_sole_founder() {
         }
         program
     };
-    let (plain, secure) = (MemberAddresses::new("a", "http"), MemberAddresses::new("b", "https"));
+    let plain = MemberAddresses::new("a", "http");
+    let secure = MemberAddresses::new("b", "https");
     let hello = [&b"\x22\0\0\0quorate\x01\x01"[..], &[7; 24], &[0]].concat();
     start_and_send(&plain, "", &[b"", b"GET / HTTP/1.1\r\n\r\n", &[0; 64], &hello]).wait_for(READY);
     make_certificates(dir.path(), &[&secure]);
@@ -255,7 +259,8 @@ async fn a_member_that_has_lost_its_log_returns_with_unchanged_flags() {
 /// BST-22, BST-23.
 async fn an_old_copy_heals_once_and_then_ends_the_process_with_its_cause() {
     let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
-    let (c, dir) = (&members[2], &cluster.root().to_owned());
+    let c = &members[2];
+    let dir = &cluster.root().to_owned();
     let roll_back = |program: TestProcess| {
         program.stop_with(ProcessSignal::Terminate);
         let copy = Command::new("cp").args(["-R", "c.etcd", "copy"]).current_dir(dir).status();

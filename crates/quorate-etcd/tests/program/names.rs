@@ -73,7 +73,8 @@ impl NamedHosts {
     /// Starts a member at an IP address. Returns its address for clients too.
     fn start(&self, name: &str, ip: &str) -> (TestProcess, String) {
         let Self { scheme, port, flags, .. } = self;
-        let (url, client) = (self.url(name), reserve_address());
+        let url = self.url(name);
+        let client = reserve_address();
         let program = self.run(&format!(
             "--name {name} --initial-advertise-peer-urls {url} {TIMERS} \
              --listen-peer-urls {scheme}://{ip}:{port} --listen-client-urls http://{client} \
@@ -135,7 +136,8 @@ async fn members_with_a_wildcard_certificate_recover_at_the_addresses_of_each_ot
 }
 
 async fn a_restarted_member_uses_slow_lookups_and_logs_them_once() {
-    let (hosts, ips) = (NamedHosts::new(2, "http"), [free_ip(), free_ip()]);
+    let hosts = NamedHosts::new(2, "http");
+    let ips = [free_ip(), free_ip()];
     let mut members = hosts.found(&ips);
     drop(members.pop());
     hosts.set_name("a", &ips[0], slow_seconds());
@@ -150,7 +152,8 @@ async fn a_restarted_member_uses_slow_lookups_and_logs_them_once() {
 async fn a_member_restarts_while_all_name_servers_are_dead() {
     // Connections between local addresses come from 127.0.0.1. So `b` sees where `a` is, and `a`
     // has only the last known address of `b`.
-    let (hosts, ips) = (NamedHosts::new(2, "http"), ["127.0.0.1".to_owned(), free_ip()]);
+    let hosts = NamedHosts::new(2, "http");
+    let ips = ["127.0.0.1".to_owned(), free_ip()];
     let mut members = hosts.found(&ips);
     hosts.remove_name("a");
     hosts.remove_name("b");
@@ -164,7 +167,8 @@ async fn a_member_restarts_while_all_name_servers_are_dead() {
 }
 
 async fn the_gateway_and_a_new_member_use_slow_lookups() {
-    let (mut hosts, ips) = (NamedHosts::new(1, "http"), [free_ip(), free_ip()]);
+    let mut hosts = NamedHosts::new(1, "http");
+    let ips = [free_ip(), free_ip()];
     let (_first, client) = hosts.found(&ips[..1]).remove(0);
     put(&connect(&client), "key", 0).await;
     add_member(&connect(&client), hosts.url("b"), true).await;
@@ -173,8 +177,8 @@ async fn the_gateway_and_a_new_member_use_slow_lookups() {
     hosts.set_name("a", &ips[0], slow_seconds());
     hosts.set_name("b", &ips[1], 0);
 
-    let (endpoints, address) =
-        (format!("--endpoints client.cluster.test:{client_port}"), reserve_address());
+    let endpoints = format!("--endpoints client.cluster.test:{client_port}");
+    let address = reserve_address();
     let mut gateway = hosts.run(&format!("gateway start {endpoints} --listen-addr {address}"));
     // A member that cannot join fails after a number of election timeouts.
     let flags = "--initial-cluster-state existing --election-timeout 1000";

@@ -44,7 +44,8 @@ fn the_certificates_of_the_script_work_for_members_and_for_openssl_as_a_client()
 #[ignore = "needs the program openssl"]
 fn the_command_in_a_rejection_creates_a_certificate_that_is_accepted() {
     let guarded = GuardedMember::new();
-    let (dir, mut program) = (guarded.path(), guarded.start(""));
+    let dir = guarded.path();
+    let mut program = guarded.start("");
     create(dir, "self", "self", leaf(&[]));
     guarded.request("ca", "self").unwrap_err();
     let output = shell(dir, program.wait_for("CN=self").rsplit('`').nth(1).unwrap());

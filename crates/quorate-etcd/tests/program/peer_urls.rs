@@ -139,7 +139,8 @@ async fn wrong_urls_for_all_members_cost_no_quorum_and_can_be_corrected() {
 
 async fn a_member_that_is_down_moves_and_then_returns_without_its_data() {
     let (mut members, mut cluster) = start_cluster(["a", "b", "c"], "");
-    let (id, address) = (id_of(&members[2]).await, reserve_address());
+    let id = id_of(&members[2]).await;
+    let address = reserve_address();
     cluster.stop_with("c", ProcessSignal::Terminate);
     let url = format!("http://{address}");
     update(&members[0], id, &url).await;
@@ -184,8 +185,10 @@ struct WriteLoad {
 impl WriteLoad {
     fn start(members: &[MemberAddresses]) -> Self {
         let channels = Vec::from_iter(members.iter().map(|member| connect(&member.client)));
-        let (count, is_stopped) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
-        let (counter, stop) = (Arc::clone(&count), Arc::clone(&is_stopped));
+        let count = Arc::<AtomicUsize>::default();
+        let is_stopped = Arc::<AtomicBool>::default();
+        let counter = Arc::clone(&count);
+        let stop = Arc::clone(&is_stopped);
         let task = tokio::spawn(async move {
             let mut acknowledged = BTreeSet::new();
             let mut ticks = tokio::time::interval(Duration::from_millis(10));
@@ -237,7 +240,8 @@ fn greet_in_plain_text(address: &str) -> String {
 async fn peer_tls_is_turned_on_member_by_member_under_load() {
     let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
     make_certificates(cluster.root(), &members.each_ref());
-    let (list, load) = (initial_cluster(&members), WriteLoad::start(&members));
+    let list = initial_cluster(&members);
+    let load = WriteLoad::start(&members);
     let restart = async |cluster: &mut ProcessCluster, member: &MemberAddresses, urls: &str| {
         load.assert_progress().await;
         cluster.stop_with(member.name, ProcessSignal::Terminate);

@@ -157,7 +157,8 @@ fn start_pair(prepare: fn(&Path), flags: [&str; 2]) -> ProcessCluster {
     prepare(dir);
     let members = ["a", "b"].map(|name| MemberAddresses::new(name, "https"));
     for (member, flags) in members.iter().zip(flags) {
-        let (name, list) = (member.name, initial_cluster(&members));
+        let name = member.name;
+        let list = initial_cluster(&members);
         let files = format!("--peer-cert-file {name}.pem --peer-key-file {name}.key");
         let all = format!("{list} {files} --peer-trusted-ca-file ca.pem --auto-tls {flags}");
         member.start_in(&mut cluster, &all);

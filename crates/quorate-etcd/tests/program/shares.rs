@@ -26,7 +26,8 @@ async fn the_write_of_a_connection_overtakes_the_flood_of_another() {
         let mut puts = Vec::new();
         for (channel, count) in [(&greedy, 12), (&other, 1)] {
             for _ in 0..count {
-                let (mut client, value) = (KvClient::new(channel.clone()), vec![7; 70_000].into());
+                let mut client = KvClient::new(channel.clone());
+                let value = vec![7; 70_000].into();
                 let request = PutRequest { key: "k".into(), value, ..PutRequest::default() };
                 puts.push(tokio::spawn(async move { client.put(request).await }));
             }
@@ -47,7 +48,8 @@ async fn the_write_of_a_connection_overtakes_the_flood_of_another() {
 #[test]
 fn one_common_name_leaves_connections_for_the_others() {
     let guarded = GuardedMember::new();
-    let (dir, url) = (guarded.path(), guarded.member.client_url());
+    let dir = guarded.path();
+    let url = guarded.member.client_url();
     create(dir, "greedy", "ca", leaf(&[]));
     let flags = format!(
         "--listen-client-urls {url} --advertise-client-urls {url} --cert-file tls/server.pem \

@@ -23,7 +23,8 @@ fn a_member_serves_tls_and_stops() {
 }
 
 async fn three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_data() {
-    let (dir, address) = (tempfile::tempdir().unwrap(), reserve_address());
+    let dir = tempfile::tempdir().unwrap();
+    let address = reserve_address();
     let data = dir.path().join("data");
     fs::create_dir(&data).unwrap();
     fs::set_permissions(&data, Permissions::from_mode(0o755)).unwrap();
@@ -53,7 +54,8 @@ async fn three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_
 
 #[tokio::test]
 async fn health_version_and_metrics_share_the_port_and_have_their_own() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
     let metrics = reserve_address();
     let flags = format!("--listen-metrics-urls http://{metrics} --log-outputs stderr,log");
     let flags = format!("{flags} --metrics extensive");
@@ -80,7 +82,8 @@ async fn health_version_and_metrics_share_the_port_and_have_their_own() {
 
 #[tokio::test]
 async fn the_v2_api_is_on_the_client_port_and_uses_its_prefix() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
     let metrics = reserve_address();
     let flags = "--enable-v2 --experimental-enable-v2v3 /old";
     let later = member.start(dir.path(), &format!("{flags} --v2-deprecation write-only"));
@@ -97,7 +100,8 @@ async fn the_v2_api_is_on_the_client_port_and_uses_its_prefix() {
 
 #[tokio::test]
 async fn a_yaml_file_sets_the_directory_of_the_log_and_requires_certificates() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("https"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("https");
     make_certificates(dir.path(), &[&member]);
     let url = member.client_url();
     let yaml = format!(
@@ -133,7 +137,8 @@ fn each_command_has_a_help_text_and_rejects_the_flags_of_the_others() {
 
 #[tokio::test]
 async fn required_certificates_without_https_are_refused() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
     let flags = "--trusted-ca-file a --client-cert-auth";
     member.start(dir.path(), flags).fails_with("no client URL is https");
     let with_metrics = format!("{flags} --listen-metrics-urls https://{}", reserve_address());
@@ -147,7 +152,8 @@ async fn required_certificates_without_https_are_refused() {
 }
 
 async fn a_client_needs_a_certificate_of_the_authority() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "https"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::new("a", "https");
     make_certificates(dir.path(), &[&member]);
     let mut program = member.start(dir.path(), &tls_flags("a"));
     program.wait_for(READY);
@@ -166,7 +172,8 @@ async fn a_client_needs_a_certificate_of_the_authority() {
 }
 
 async fn auto_tls_generates_the_certificates() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "https"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::new("a", "https");
     member.start(dir.path(), "--peer-auto-tls").fails_with("set cert-file and key-file");
     let mut program = member.start(dir.path(), "--auto-tls --peer-auto-tls");
     program.wait_for(READY);
@@ -179,10 +186,11 @@ async fn auto_tls_generates_the_certificates() {
 
 #[tokio::test]
 async fn the_gateway_skips_an_endpoint_that_is_down() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
     let (_program, direct) = member.start_ready(dir.path(), "");
-    let (address, endpoints) =
-        (reserve_address(), [reserve_address(), member.client_url()].join(","));
+    let address = reserve_address();
+    let endpoints = [reserve_address(), member.client_url()].join(",");
     let endpoints = format!("{endpoints} --endpoints {}", reserve_address());
     let flags = format!("gateway start --endpoints={endpoints} --listen-addr {address}");
     let mut gateway = start(dir.path(), &flags);

@@ -46,7 +46,8 @@ fn load(file: &[u8]) -> std::io::Result<(BackupHead, Vec<BackupVersion>)> {
 
 fn save(head: &BackupHead, versions: &[BackupVersion]) -> Vec<u8> {
     let content = DatabaseContent { head, members: Vec::new(), alarms: Vec::new() };
-    let (versions, mut file) = (versions.iter().cloned().map(Ok), Vec::new());
+    let versions = versions.iter().cloned().map(Ok);
+    let mut file = Vec::new();
     content.write(versions.clone(), content.measure(versions).unwrap(), &mut file).unwrap();
     file
 }
@@ -75,7 +76,8 @@ fn a_database_keeps_everything_at_each_height_of_its_tree() {
         assert!(load(&save(&head, &versions)).unwrap() == (head, versions), "{leaves}");
     }
     let (mut head, versions) = content([0, 2_100, 2_100, 1 << 20, 1].into_iter().cycle().take(50));
-    let (ttl, remaining) = (Duration::from_millis(1_500), Duration::from_millis(7));
+    let ttl = Duration::from_millis(1_500);
+    let remaining = Duration::from_millis(7);
     head.leases.insert(LeaseId::new(u64::MAX), BackupLease { ttl, remaining, scope: "s/".into() });
     head.attributes.insert("name".into(), "value".into());
     head.applied = Index::new(99);
@@ -87,7 +89,8 @@ fn a_changed_or_cut_database_is_read_or_rejected_with_its_page() {
     let (head, versions) = content([10, 3_900, 10].into_iter());
     // Small buckets of etcd are inside the page that lists them.
     for (mut file, used) in [(sample("3.4"), 1_024), (save(&head, &versions), 64)] {
-        let (whole, mut rejected) = (load(&file).unwrap(), 0);
+        let whole = load(&file).unwrap();
+        let mut rejected = 0;
         // Small numbers make cycles of pages.
         for at in (0..file.len()).filter(|at| at % 4_096 < used) {
             for byte in [0, 2, 4, file[at] ^ 1, 0xff] {
@@ -144,7 +147,8 @@ async fn the_snapshots_of_etcd_keep_their_revisions_versions_and_leases() {
         ("3.5-bumped", "--skip-hash-check", 1_000),
         ("3.5-auth", "--discard-auth", 0),
     ] {
-        let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+        let dir = tempfile::tempdir().unwrap();
+        let member = MemberAddresses::new("a", "http");
         fs::write(dir.path().join("snapshot"), sample(name)).unwrap();
         let restore = format!("restore snapshot {}", member.member_flags());
         if flags == "--skip-hash-check" {
@@ -157,7 +161,8 @@ async fn the_snapshots_of_etcd_keep_their_revisions_versions_and_leases() {
 }
 
 async fn a_backup_of_the_library_and_an_alarm_are_restored() {
-    let (dir, [a, b]) = (tempfile::tempdir().unwrap(), ["a", "b"]);
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b] = ["a", "b"];
     let [a, b] = [a, b].map(|name| MemberAddresses::new(name, "http"));
     let (mut head, versions) = content([1].into_iter());
     head.attributes.extend([quorate_etcd::grpc::alarm_attribute(quorate::NodeId::new(7))]);
@@ -176,7 +181,8 @@ async fn a_backup_of_the_library_and_an_alarm_are_restored() {
 
 #[test]
 fn a_failed_restore_leaves_nothing_behind() {
-    let (dir, file) = (tempfile::tempdir().unwrap(), sample("3.5"));
+    let dir = tempfile::tempdir().unwrap();
+    let file = sample("3.5");
     let (head, mut versions) = content([1].into_iter());
     versions[0].version = u64::MAX;
     for (bytes, flags, text) in [
@@ -259,8 +265,10 @@ async fn a_member_that_etcd_has_restored_alone_ignores_a_list_with_others() {
 }
 
 async fn an_interrupted_conversion_starts_again_and_a_complete_one_does_not() {
-    let (dir, members) = (tempfile::tempdir().unwrap(), [MemberAddresses::new("a", "http")]);
-    let (member, log) = (&members[0], etcd_log(&members, 0, 1));
+    let dir = tempfile::tempdir().unwrap();
+    let members = [MemberAddresses::new("a", "http")];
+    let member = &members[0];
+    let log = etcd_log(&members, 0, 1);
     let path = |name: &str| dir.path().join("a.etcd/member").join(name);
     make_etcd_directory(dir.path(), "a", "3.4", &log);
     // The state after a crash in step 1.
@@ -289,7 +297,8 @@ async fn an_interrupted_conversion_starts_again_and_a_complete_one_does_not() {
 #[test]
 fn a_directory_that_cannot_be_converted_stays_as_it_is() {
     let members = [MemberAddresses::new("a", "http")];
-    let (new, used) = (etcd_log(&members, 0, 1), etcd_log(&members, 0, 2));
+    let new = etcd_log(&members, 0, 1);
+    let used = etcd_log(&members, 0, 2);
     for (database, log, flags, text) in [
         ("3.5", &used[..], "", "an etcd has used"),
         ("3.5", &new[..20], "", "the record at byte"),

@@ -113,7 +113,8 @@ async fn each_wildcard_works_on_a_machine_without_ipv6() {
 }
 
 async fn two_members_share_their_ports_only_with_socket_reuse_port() {
-    let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::new("a", "http"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::new("a", "http");
     let start_with_flags = |flags: &str| member.start(dir.path(), flags);
     let mut first = start_with_flags("--socket-reuse-port");
     first.wait_for(READY);

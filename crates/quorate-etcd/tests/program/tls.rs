@@ -82,7 +82,8 @@ pub fn make_certificates(dir: &Path, members: &[&MemberAddresses]) {
     }
     create(dir, "client", "ca", leaf_for(&[ClientAuth], &["client"]));
     for member in members {
-        let (name, peer) = (member.name, format!("{}-peer", member.name));
+        let name = member.name;
+        let peer = format!("{}-peer", member.name);
         let names = [name, ip_of(&member.client), ip_of(&member.peer)];
         create(dir, name, "ca", leaf_for(&[ServerAuth], &names));
         create(dir, &peer, "peer-ca", leaf_for(&[ServerAuth, ClientAuth], &names));

@@ -38,7 +38,8 @@ async fn as_root<T>(channel: &Channel, message: T) -> Request<T> {
 async fn a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
-    let (list, original) = (initial_cluster([&a, &b]), sample("3.5-auth"));
+    let list = initial_cluster([&a, &b]);
+    let original = sample("3.5-auth");
     fs::write(dir.path().join("snapshot"), &original).unwrap();
     start(dir.path(), &format!("restore snapshot {} {list}", a.member_flags())).succeeds();
     let mut lost = b.start(dir.path(), &list);
@@ -57,7 +58,8 @@ async fn a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum() {
     let mut client = MaintenanceClient::new(channel.clone());
     client.snapshot(pb::SnapshotRequest {}).await.unwrap_err();
     let parts = client.snapshot(as_root(&channel, pb::SnapshotRequest {}).await).await;
-    let (mut parts, mut saved) = (parts.unwrap().into_inner(), Vec::new());
+    let mut parts = parts.unwrap().into_inner();
+    let mut saved = Vec::new();
     while let Some(part) = parts.message().await.unwrap() {
         saved.extend(part.blob);
     }
@@ -79,7 +81,8 @@ async fn a_member_that_may_have_missed_auth_enable_requires_root() {
     let lost = b.start(dir.path(), &flags);
     let (survivor, channel) = a.start_ready(dir.path(), &flags);
     let mut auth = AuthClient::new(channel.clone());
-    let (name, password) = ("root".into(), "root".into());
+    let name = "root".into();
+    let password = "root".into();
     let user = pb::AuthUserAddRequest { name, password, ..Default::default() };
     retry(async || auth.user_add(user.clone()).await).await;
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };

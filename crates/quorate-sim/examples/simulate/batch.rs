@@ -36,11 +36,13 @@ pub(crate) fn run(options: &Options, mut on_result: impl FnMut(SeedRun, RunResul
     let bar = new_progress_bar(work.total_runs());
     thread::scope(|scope| {
         for _ in 0..options.jobs {
-            let (work, sender) = (&work, sender.clone());
+            let work = &work;
+            let sender = sender.clone();
             scope.spawn(move || work.run_worker(&sender));
         }
         drop(sender);
-        let (mut finished, mut next_number) = (BTreeMap::new(), 0);
+        let mut finished = BTreeMap::new();
+        let mut next_number = 0;
         for (number, result) in receiver {
             finished.insert(number, result);
             bar.inc(1);

@@ -156,7 +156,8 @@ mod tests {
         let command = batch::new_run(job, &options).command();
         let (_, arguments) = command.split_once(" -- ").unwrap();
         let parsed = args::parse(arguments.split_whitespace().map(str::to_owned));
-        let (replay, profiles) = (Some(7), vec![Profile::Disk]);
+        let replay = Some(7);
+        let profiles = vec![Profile::Disk];
         assert_eq!(parsed.unwrap(), Options { replay, profiles, trace: true, ..options });
     }
 

@@ -66,7 +66,8 @@ impl Summary {
         }
         for (path, count) in &report.paths {
             let (times, runs) = self.paths.entry(*path).or_default();
-            (*times, *runs) = (*times + count, *runs + 1);
+            *times = *times + count;
+            *runs = *runs + 1;
         }
         if self.slowest_recovery.is_none_or(|(ticks, _)| ticks < report.recovery_ticks) {
             self.slowest_recovery = Some((report.recovery_ticks, job));
@@ -108,7 +109,8 @@ impl Summary {
             let _ = writeln!(text, "FAILED: seed {seed}, {profile}: {message}");
         }
         if self.misses_paths() {
-            let (missed, runs) = (self.unreached_paths(), self.runs);
+            let missed = self.unreached_paths();
+            let runs = self.runs;
             let _ =
                 writeln!(text, "WARNING: {missed} rare path(s) were not reached in {runs} runs");
         }

@@ -67,13 +67,15 @@ impl LifecycleChecker {
         // aside. Forget that state if the node opens without it.
         let has_no_state = status.last_index.get() == 0 && status.state != MemberState::Healing;
         if !directory.has_files && has_no_state {
-            (directory.state_of, directory.is_open) = (None, false);
+            directory.state_of = None;
+            directory.is_open = false;
         }
         Ok(())
     }
 
     fn observe(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
-        let (own, machine) = (core.address(), core.machine());
+        let own = core.address();
+        let machine = core.machine();
         let directory = self.directories.entry(node).or_default();
         let cluster = self.clusters.entry(own.cluster).or_default();
         if !core.inspector().is_member() {
@@ -91,7 +93,8 @@ impl LifecycleChecker {
         if members.get(own.node).is_none() {
             return Ok(());
         }
-        (directory.state_of, directory.is_open) = (Some(own.cluster), members.is_open());
+        directory.state_of = Some(own.cluster);
+        directory.is_open = members.is_open();
         if members.version() > cluster.version {
             cluster.version = members.version();
             cluster.bound.extend(members.iter().filter_map(|it| Some((it.id, it.incarnation?))));
@@ -102,7 +105,8 @@ impl LifecycleChecker {
 
     fn on_creating(&mut self, node: &SimNode, plan: &MemberPlan, all: &[SimNode]) -> CheckOutcome {
         let old = *self.directories.entry(node.id).or_default();
-        let (id, cluster) = (plan.identity.node, plan.genesis.cluster);
+        let id = plan.identity.node;
+        let cluster = plan.genesis.cluster;
         let is_set_aside = matches!(plan.old_files, OldFiles::SetAside { .. });
         if old.state_of.is_some() && !is_set_aside {
             return Err(format!("invariant 14: member {id} deletes the data of its predecessor"));
@@ -159,7 +163,8 @@ impl ObservedCluster {
             return Ok(());
         }
         let machine = core.machine();
-        let (revision, voters) = (machine.mvcc().revision(), machine.conf().voters.len());
+        let revision = machine.mvcc().revision();
+        let voters = machine.conf().voters.len();
         if *self.first_revision.get_or_insert(revision) != revision {
             return Err("invariant 10: a write is applied before the cluster opens".to_owned());
         }

@@ -179,7 +179,8 @@ impl WaitQueues {
         for change in model.between(Revision::new(0)..=model.revision()) {
             let Some(kv) = &change.kv else { continue };
             let Some(write) = self.writes.get(&kv.value) else { continue };
-            let (at, GuardedWrite { name, mode, token, .. }) = (change.at.0, write);
+            let at = change.at.0;
+            let GuardedWrite { name, mode, token, .. } = write;
             if seen.insert(&kv.value, at).is_some() {
                 return Err(format!("INV-6: {:?} was written twice", kv.value));
             }
@@ -232,7 +233,8 @@ fn check_could_hold(
     key: &[u8],
     token: Revision,
 ) -> CheckOutcome {
-    let (mut own, mut before) = (None, Vec::new());
+    let mut own = None;
+    let mut before = Vec::new();
     for (created, deleted_at) in entries(model, name) {
         if created.at.0 == token && created.key == key {
             own = Some(deleted_at);

@@ -146,7 +146,8 @@ impl LogChecker {
         };
         let before = self.members.get(&node).filter(|member| !member.disk.removed);
         let damaged = before.is_some_and(|member| member.disk.damaged);
-        let (base, mut installed) = (view.log.base, view.log.base.index);
+        let base = view.log.base;
+        let mut installed = view.log.base.index;
         if let Some(MemberLog { incarnation, disk, .. }) = before {
             self.check_recovered(*incarnation, disk, view).map_err(|message| {
                 let why = if damaged { " (with a disk that was damaged on purpose)" } else { "" };
@@ -161,10 +162,11 @@ impl LogChecker {
             self.known.record_entries(node, Some(term), entry)?;
             term = entry.term;
         }
-        let (log, stored_vote) =
-            (TermLog::of(view), TermAndVote::written(&view.log.written_hard_state));
+        let log = TermLog::of(view);
+        let stored_vote = TermAndVote::written(&view.log.written_hard_state);
         let mut member = MemberLog::new(id, view, log, stored_vote);
-        (member.commit, member.disk.installed) = (view.log.commit, installed);
+        member.commit = view.log.commit;
+        member.disk.installed = installed;
         member.disk.damaged = damaged;
         self.add_member(node, member);
         self.record_commits(node, view, base.index)
@@ -201,18 +203,21 @@ impl LogChecker {
         view: &ReplicaView<'_>,
     ) -> CheckOutcome {
         if incarnation != view.incarnation {
-            let (was, is) = (incarnation, view.incarnation);
+            let was = incarnation;
+            let is = view.incarnation;
             return Err(format!("its directory was replaced: incarnation {was} is now {is}"));
         }
         let stored_vote = TermAndVote::written(&view.log.written_hard_state);
         if let Some(violation) = stored_vote.violation_of(disk.stored_vote) {
             return Err(format!("{violation}, but its disk contained {}", disk.stored_vote));
         }
-        let (base, begin) = (view.log.base, disk.log.base());
+        let base = view.log.base;
+        let begin = disk.log.base();
         // An opened or received snapshot is durable. The member may open an older snapshot only if
         // its disk is damaged and the log reaches back to that snapshot (DUR-18).
         if base.index < disk.installed || (base.index < begin.index && !disk.damaged) {
-            let (now, was) = (base.index, disk.installed.max(begin.index));
+            let now = base.index;
+            let was = disk.installed.max(begin.index);
             return Err(format!("its snapshot is at {now}, but there was a snapshot at {was}"));
         }
         if base.index > begin.index && disk.log.term(base.index) != Some(base.term) {
@@ -237,7 +242,8 @@ impl LogChecker {
         if let Some(violation) = vote_state.violation_of(member.vote_state) {
             return Err(format!("the state of member {node} went back: {violation}"));
         }
-        let (commit, applied) = (view.log.commit, view.applied.index);
+        let commit = view.log.commit;
+        let applied = view.applied.index;
         member.check_indexes(node, view)?;
         let new = first_new_index(node, member, view)?;
         if new <= member.log.last().index
@@ -422,7 +428,8 @@ impl MemberLog {
     /// Checks that the member applies only what is committed and on its own disk, and that its
     /// commit index and applied index do not decrease.
     fn check_indexes(&self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
-        let (commit, LogPosition { index: applied, term }) = (view.log.commit, view.applied);
+        let commit = view.log.commit;
+        let LogPosition { index: applied, term } = view.applied;
         if commit < self.commit || applied < self.applied {
             return Err(format!(
                 "member {node} went back from commit {} and applied {} to commit {commit} and \
@@ -463,7 +470,8 @@ fn first_new_index(
     member: &MemberLog,
     view: &ReplicaView<'_>,
 ) -> Result<Index, String> {
-    let (base, last) = (view.log.base.index, view.last().index);
+    let base = view.log.base.index;
+    let last = view.last().index;
     let new = member.log.first_new(view);
     let end = member.log.last().index;
     let replaced = new <= member.commit;

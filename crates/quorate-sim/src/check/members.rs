@@ -90,7 +90,8 @@ struct ObservedNode {
 impl MembersChecker {
     fn observe(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
         self.record_new_entries(core)?;
-        let (id, members) = (core.address().node, core.machine().members());
+        let id = core.address().node;
+        let members = core.machine().members();
         let observed = self.machines.entry(node).or_default();
         observed.id = id;
         if self.lost.contains(&id) && is_active(core) {
@@ -151,7 +152,9 @@ impl MembersChecker {
     /// Checks the member list of a node that has opened, installed a snapshot or applied a change.
     fn check_member_list(&mut self, core: &NodeCore) -> CheckOutcome {
         let machine = core.machine();
-        let (members, conf, applied) = (machine.members(), machine.conf(), machine.applied().0);
+        let members = machine.members();
+        let conf = machine.conf();
+        let applied = machine.applied().0;
         for (&id, _) in self.removed.iter().filter(|(_, at)| **at <= applied) {
             let is_back = members.get(id).is_some() || conf.contains(id);
             if is_back || !members.is_removed(id) {
@@ -165,7 +168,8 @@ impl MembersChecker {
                 "invariant 3: the member list has {member:?}, but Raft's configuration is {conf:?}"
             ));
         }
-        let (version, view) = (members.version(), members.view());
+        let version = members.version();
+        let view = members.view();
         let newest = self.views.range(..=applied).next_back().map(|(version, _)| *version);
         if version > applied
             || !self.membership_entries.contains(&version)
@@ -187,7 +191,8 @@ impl MembersChecker {
 
     fn check_addresses(&self, members: &Membership) -> CheckOutcome {
         for member in members.iter() {
-            let (id, address) = (member.id, &member.address);
+            let id = member.id;
+            let address = &member.address;
             let has_moved = self.members.get(id).is_some_and(|old| old.address != *address);
             let known = member.incarnation.and_then(|bound| self.directories.get(&bound));
             if has_moved && !known.is_some_and(|addresses| addresses.contains(address)) {
@@ -223,7 +228,8 @@ impl MembersChecker {
 
 /// Checks that a node in its own member list is ready only if it counts toward the quorum.
 fn check_readiness(core: &NodeCore) -> CheckOutcome {
-    let (id, machine) = (core.address().node, core.machine());
+    let id = core.address().node;
+    let machine = core.machine();
     let Some(own) = machine.members().get(id).filter(|own| !own.stays_learner && !own.is_standby)
     else {
         return Ok(());

@@ -53,7 +53,9 @@ impl From<&Record> for Change {
 
 impl Default for Model {
     fn default() -> Self {
-        let (revision, keys, leases) = (Revision::new(1), BTreeMap::new(), BTreeMap::new());
+        let revision = Revision::new(1);
+        let keys = BTreeMap::new();
+        let leases = BTreeMap::new();
         Self { revision, compacted: None, changes: Vec::new(), keys, leases }
     }
 }
@@ -65,7 +67,8 @@ impl Model {
         let leases = machine.leases().iter();
         leases.for_each(|(id, lease)| model.grant(id, &lease.scope));
         machine.snapshot().records().flatten().for_each(|record| model.add(Change::from(&record)));
-        (model.revision, model.compacted) = (machine.mvcc().revision(), machine.mvcc().compacted());
+        model.revision = machine.mvcc().revision();
+        model.compacted = machine.mvcc().compacted();
         model
     }
 
@@ -361,6 +364,7 @@ impl Model {
 
 /// Returns whether a revision is within inclusive bounds. A bound of 0 has no effect (`KV-8`).
 fn is_within(revision: Revision, bounds: RevisionBounds) -> bool {
-    let (min, max) = (bounds.min.get(), bounds.max.get());
+    let min = bounds.min.get();
+    let max = bounds.max.get();
     (min == 0 || revision.get() >= min) && (max == 0 || revision.get() <= max)
 }

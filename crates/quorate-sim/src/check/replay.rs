@@ -109,7 +109,8 @@ impl Replay {
     /// Returns the state of a member. A client counts as a member that has the newest revision.
     pub fn member(&self, node: NodeId) -> ReplayedMember {
         if let Some(client) = self.clients.get(node) {
-            let (is_up, revision) = (client.is_up, self.model.revision());
+            let is_up = client.is_up;
+            let revision = self.model.revision();
             return ReplayedMember { is_up, revision, ..ReplayedMember::default() };
         }
         self.members.get(&node).copied().unwrap_or_default()
@@ -121,7 +122,8 @@ impl Replay {
 
     /// Records the state of a member, and replays the entries that it is the first to apply.
     fn observe(&mut self, node: NodeId, core: &NodeCore, opens: bool) -> CheckOutcome {
-        let (mvcc, before) = (core.machine().mvcc(), self.member(node));
+        let mvcc = core.machine().mvcc();
+        let before = self.member(node);
         let state = ReplayedMember {
             boot: before.boot.saturating_add(opens.into()),
             is_up: true,
@@ -159,7 +161,8 @@ impl Replay {
         if self.last_index() == Some(view.applied.index)
             && (state.revision, state.compacted) != expected
         {
-            let (index, (revision, compacted)) = (view.applied.index, expected);
+            let index = view.applied.index;
+            let (revision, compacted) = expected;
             return Err(format!(
                 "INV-11: after entry {index}, member {node} is {state:?}, expected revision \
                  {revision} and compacted revision {compacted}"
@@ -181,7 +184,8 @@ impl Replay {
         machine.set_limits(self.limits);
         self.model = Model::of_state(&machine);
         self.initialize_jobs(&machine)?;
-        (self.machine, self.cluster) = (Some(machine), Some(core.address().cluster));
+        self.machine = Some(machine);
+        self.cluster = Some(core.address().cluster);
         Ok(())
     }
 
@@ -200,7 +204,8 @@ impl Replay {
             let changed = machine.apply_conf(entry, conf.clone());
             return changed.map_err(|error| error.to_string());
         }
-        let (format, was_unfinished) = (machine.format(), machine.unfinished_since().is_some());
+        let format = machine.format();
+        let was_unfinished = machine.unfinished_since().is_some();
         let applied = machine.apply(entry).map_err(|error| error.to_string())?;
         machine.publish();
         let revision = machine.mvcc().revision();
@@ -208,7 +213,8 @@ impl Replay {
             return Ok(());
         };
         self.announced.on_applied(machine, format, origin.node, &command, &applied.response)?;
-        let (may_apply, stamp) = (self.may_apply(&origin), restriction.client.as_ref());
+        let may_apply = self.may_apply(&origin);
+        let stamp = restriction.client.as_ref();
         if may_apply {
             let checked = self.clients.check_proposal(&command, stamp, &applied.response);
             let checked =
@@ -241,7 +247,9 @@ impl Replay {
                 .map_err(|message| format!("entry {index}: {message}"))?;
         }
         if revision != self.model.revision() {
-            let (index, node, expected) = (entry.index, origin.node, self.model.revision());
+            let index = entry.index;
+            let node = origin.node;
+            let expected = self.model.revision();
             let rule = if may_apply { "INV-1" } else { "INV-6" };
             return Err(format!(
                 "{rule}: entry {index} from member {node} leads to revision {revision}, expected \
@@ -338,7 +346,8 @@ impl Replay {
             })
         };
         let records = snapshot.history().records().map(whole).collect::<Result<Vec<_>, _>>()?;
-        let (stored, kept) = (records.iter().map(Change::from), self.model.retained_changes());
+        let stored = records.iter().map(Change::from);
+        let kept = self.model.retained_changes();
         let mut pairs =
             stored.map(Some).chain([None]).zip(kept.into_iter().map(Some).chain([None]));
         match pairs.find(|(stored, kept)| stored != kept) {

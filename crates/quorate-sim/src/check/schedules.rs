@@ -72,7 +72,8 @@ impl ScheduleCalls {
                 return Err(format!("SCH-1: revision {} has two jobs", job.at.0));
             }
         }
-        let (mut previous, mut enqueued) = (None::<ScheduleVersion>, BTreeSet::new());
+        let mut previous = None::<ScheduleVersion>;
+        let mut enqueued = BTreeSet::new();
         for change in model.changes_of(&schedule.key()) {
             let after = ScheduleVersion::of(change).ok_or("SCH-1: the record is unreadable")?;
             let Some(before) = previous.replace(after.clone()) else { continue };
@@ -108,8 +109,8 @@ impl ScheduleCalls {
         };
         // The workload has no workers, so each job is ready until it is cancelled.
         let overlaps = |at| !schedule.allows_overlap && exists("ready", &before.last_job, at);
-        let (has_run, just_before) =
-            (after.runs != before.runs, Revision::new(after.revision.get() - 1));
+        let has_run = after.runs != before.runs;
+        let just_before = Revision::new(after.revision.get() - 1);
         // After a reset, the job of a due time can still exist.
         let is_duplicate = has_run && exists("value", &after.last_job, just_before);
         if after.runs != before.runs + u64::from(job.is_some() || is_duplicate) {
@@ -169,7 +170,9 @@ impl ScheduleVersion {
     fn of(change: &Change) -> Option<Self> {
         let info = decode_schedule(change.kv.as_ref()?.value.clone())?;
         let cursor = millis(info.cursor?.duration_since(UNIX_EPOCH).ok()?);
-        let (is_paused, runs, skipped) = (info.is_paused, info.runs, info.skipped);
+        let is_paused = info.is_paused;
+        let runs = info.runs;
+        let skipped = info.skipped;
         Some(Self {
             revision: change.at.0,
             cursor,

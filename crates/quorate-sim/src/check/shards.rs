@@ -37,7 +37,8 @@ pub fn check_owner(model: &Model, index: usize, worker: &str, token: Revision) -
 pub fn check_writes(model: &Model, index: usize, key: &[u8]) -> CheckOutcome {
     let owner_key = owner_key(index);
     for change in model.changes_of(key) {
-        let (at, writer) = (change.at.0, change.kv.as_ref().map(|kv| kv.value.clone()));
+        let at = change.at.0;
+        let writer = change.kv.as_ref().map(|kv| kv.value.clone());
         let owner = model.get(&owner_key, at).map(|kv| Bytes::from(kv.create.to_string()));
         if writer != owner {
             return Err(format!(
@@ -50,7 +51,8 @@ pub fn check_writes(model: &Model, index: usize, key: &[u8]) -> CheckOutcome {
 
 /// Checks that `workers` workers own all shards in equal shares. Returns the tokens.
 pub fn check_balance(model: &Model, count: usize, workers: usize) -> Result<Vec<Revision>, String> {
-    let (now, registrations) = (model.revision(), KeyRange::prefix(shard_key("workers/")));
+    let now = model.revision();
+    let registrations = KeyRange::prefix(shard_key("workers/"));
     let mut counts: BTreeMap<_, usize> =
         model.live(&registrations, now).map(|kv| (kv.lease, 0)).collect();
     if counts.len() != workers {

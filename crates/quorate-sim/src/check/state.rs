@@ -48,7 +48,8 @@ struct StateSummary {
 impl StateSummary {
     fn of(machine: &StateMachine) -> Self {
         let mvcc = machine.mvcc();
-        let (revision, compacted) = (mvcc.revision(), mvcc.compacted());
+        let revision = mvcc.revision();
+        let compacted = mvcc.compacted();
         let (index, term) = machine.applied();
         Self { applied: LogPosition { index, term }, revision, compacted }
     }
@@ -77,7 +78,8 @@ impl StateChecker {
         let hash = is_hashed(index).then(hash);
         let first = self.samples.entry(index).or_insert(StateSample { node, at, hash });
         if first.at != at || first.hash != hash {
-            let (one, other) = (describe(first.at, first.hash), describe(at, hash));
+            let one = describe(first.at, first.hash);
+            let other = describe(at, hash);
             return Err(format!(
                 "members differ at applied index {index}: member {} had {one}, and member {node} \
                  has {other}",

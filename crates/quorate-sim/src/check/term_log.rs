@@ -206,7 +206,8 @@ mod tests {
 
     #[test]
     fn two_logs_agree_up_to_their_first_difference() {
-        let (one, other) = (term_log(1, 1, &[1, 2, 2, 2]), term_log(2, 1, &[2, 3, 3]));
+        let one = term_log(1, 1, &[1, 2, 2, 2]);
+        let other = term_log(2, 1, &[2, 3, 3]);
         let agree = |upto| one.last_common_index(&other, Index::new(upto)).map(Index::get);
         assert_eq!((agree(9), agree(2), agree(1)), (Some(3), Some(2), None));
     }

@@ -63,7 +63,8 @@ impl Cluster {
         let Some(core) = world.nodes.get(position).and_then(SimNode::core) else {
             return Err(Error::new(ErrorKind::Closed, format!("{member} is down")));
         };
-        let (disk, path) = (MemoryDisk::new(), Path::new(PATH));
+        let disk = MemoryDisk::new();
+        let path = Path::new(PATH);
         save_backup(&disk, path, Incarnation::default(), &core.machine().snapshot())?;
         read(&disk, path).map_err(|error| Error::io("cannot read the simulated backup", error))
     }

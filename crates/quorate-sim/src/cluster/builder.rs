@@ -203,7 +203,8 @@ fn prepare_directories(world: &World) -> Result<()> {
         secret: rng.number(),
     };
     for (identity, node) in identities.zip(&world.nodes) {
-        let (genesis, backup) = (genesis.clone(), world.has_backup.then(|| backup::PATH.into()));
+        let genesis = genesis.clone();
+        let backup = world.has_backup.then(|| backup::PATH.into());
         let plan = MemberPlan { identity, genesis, backup, old_files: OldFiles::None };
         quorate::internals::create(&node.config, &plan)?;
     }

@@ -45,7 +45,8 @@ impl Cluster {
     /// Like [`connect`](Self::connect), but also returns the position of the client.
     pub(crate) fn start_client(&self, name: &str, access: Access) -> (usize, Call<Store>) {
         let mut world = self.shared.world.lock();
-        let (position, id) = (world.add_client(name, access), world.rng.number());
+        let position = world.add_client(name, access);
+        let id = world.rng.number();
         let host = Arc::clone(&world.client(position).expect("it was just added").host);
         drop(world);
         let (client, store) = Client::create(host, id);

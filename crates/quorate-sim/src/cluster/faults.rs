@@ -28,7 +28,8 @@ impl Cluster {
 
     /// Blocks all messages from one member to another, but not in the other direction.
     pub fn cut(&self, from: &str, to: &str) -> Result<()> {
-        let (from, to) = (self.position(from)?, self.position(to)?);
+        let from = self.position(from)?;
+        let to = self.position(to)?;
         self.shared.world.lock().network.cut(from, to);
         Ok(())
     }
@@ -74,7 +75,8 @@ impl Cluster {
     /// The connection ends now, and the report arrives after `delay`. If the member is running, the
     /// report is false. A firewall that rejects connections causes such reports.
     pub fn report_gone(&self, member: &str, witness: &str, delay: Duration) -> Result<()> {
-        let (position, witness) = (self.position(member)?, self.position(witness)?);
+        let position = self.position(member)?;
+        let witness = self.position(witness)?;
         self.shared.world.lock().report_gone(position, witness, delay);
         Ok(())
     }

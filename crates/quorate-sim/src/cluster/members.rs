@@ -63,7 +63,8 @@ impl Cluster {
     ///
     /// Fails with [`is_closed`](Error::is_closed) while the replica is down.
     pub fn found(&self, member: &str) -> Result<Call<()>> {
-        let (node, has_backup) = (self.backend(member)?, self.shared.world.lock().has_backup);
+        let node = self.backend(member)?;
+        let has_backup = self.shared.world.lock().has_backup;
         self.with_machine(member, |it| it.running_mut().map(|running| running.may_found = true))?;
         Ok(quorate::internals::found(&node, has_backup.then(|| backup::PATH.into())))
     }

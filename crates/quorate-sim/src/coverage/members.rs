@@ -146,8 +146,10 @@ impl Coverage {
         *member = ObservedMember { up: true, awaits_recovery, ..ObservedMember::new(id) };
         let Some(view) = core.inspect() else { return };
         member.is_voter = view.conf.is_voter(core.address().node);
-        (member.role, member.term) = (view.log.role, view.log.term);
-        (member.last, member.durable) = (view.last(), view.last());
+        member.role = view.log.role;
+        member.term = view.log.term;
+        member.last = view.last();
+        member.durable = view.last();
         member.applied = view.applied.index;
     }
 
@@ -166,7 +168,8 @@ impl Coverage {
     fn on_created(&mut self, id: NodeId, core: &NodeCore) {
         let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
         let base = core.inspect().map(|view| view.log.base).unwrap_or_default();
-        (member.durable, member.log) = (base, WalStats::default());
+        member.durable = base;
+        member.log = WalStats::default();
     }
 
     fn on_durable(&mut self, id: NodeId, batch: &[LogWrite]) {
@@ -211,11 +214,13 @@ impl Coverage {
                 RarePath::MemberJoined
             });
         }
-        let (role, term) = (view.log.role, view.log.term);
+        let role = view.log.role;
+        let term = view.log.term;
         if (role, term) == (member.role, member.term) {
             return;
         }
-        (member.role, member.term) = (role, term);
+        member.role = role;
+        member.term = term;
         self.end_stale_period(now, position);
         match role {
             RaftRole::Candidate => {
@@ -242,7 +247,8 @@ impl Coverage {
 
     fn on_elected(&mut self, now: u64, position: usize, core: &NodeCore) {
         let view = core.inspect().expect("a leader is a member");
-        let (term, commit) = (view.log.term, view.log.commit);
+        let term = view.log.term;
+        let commit = view.log.commit;
         // Find the last entry from before the election. The log already ends with an entry of the
         // new term, so the search skips that term.
         let inherited = view.log.entries.iter().rev().find(|entry| entry.term < term);

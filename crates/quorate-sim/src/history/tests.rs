@@ -42,14 +42,17 @@ fn get(key: &'static str, at: Option<u64>, serializable: bool) -> Operation {
 }
 
 fn kv(value: &'static str, modified: u64, version: u64) -> Kv {
-    let (key, value, modified) = ("a".into(), value.into(), rev(modified));
+    let key = "a".into();
+    let value = value.into();
+    let modified = rev(modified);
     Kv { key, value, create: rev(2), modified, version, lease: LeaseId::default() }
 }
 
 /// Returns a history with every kind of call, option and response.
 fn every_kind() -> History {
     let mut builder = HistoryBuilder::default();
-    let (first, second) = (kv("x", 2, 1), kv("y", 3, 2));
+    let first = kv("x", 2, 1);
+    let second = kv("y", 3, 2);
     let got = |revision, kv| CallResponse::Get { revision: rev(revision), kv };
     builder.call(
         1,

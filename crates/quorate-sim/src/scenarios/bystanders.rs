@@ -27,7 +27,8 @@ struct Neighborhood {
 
 impl Neighborhood {
     fn new(seed: u64, builder: impl FnOnce(Builder) -> Builder) -> Self {
-        let (mut rng, has_ended) = (SimRng::new(Seed::new(seed)), Arc::default());
+        let mut rng = SimRng::new(Seed::new(seed));
+        let has_ended = Arc::default();
         // A constant delay keeps the order of the envelopes, as TCP does.
         let delay = rng.duration(SECOND / 1_000, SECOND / 100);
         let faults = Faults::none().delay(delay..delay);
@@ -63,7 +64,8 @@ impl Neighborhood {
         is_expected: fn(&quorate::Error) -> bool,
     ) {
         for _ in 0..callers {
-            let (cluster, has_ended) = (self.cluster.clone(), Arc::clone(&self.has_ended));
+            let cluster = self.cluster.clone();
+            let has_ended = Arc::clone(&self.has_ended);
             let call = call.clone();
             self.cluster.spawn(async move {
                 while !has_ended.load(Ordering::Relaxed) {
@@ -118,12 +120,14 @@ fn is_overload(error: &quorate::Error) -> bool {
 fn renewals_overtake_bulk_data_on_a_slow_link() {
     for seed in 0..repetitions(60) {
         let mut it = Neighborhood::new(seed, |builder| builder.members(1));
-        let (store, bytes) = (it.client("slow"), *it.rng.pick(&[90 << 10, 900_000]).unwrap());
+        let store = it.client("slow");
+        let bytes = *it.rng.pick(&[90 << 10, 900_000]).unwrap();
         let value = Bytes::from(vec![7; bytes]);
         store.put("large", value.clone()).wait().unwrap();
         it.hold(&store, Duration::ZERO);
         it.cluster.limit_client_bandwidth("slow", TWO_MEGABITS).unwrap();
-        let (writer, reader) = (store.clone(), store);
+        let writer = store.clone();
+        let reader = store;
         if seed % 3 != 1 {
             it.repeat((40, SECOND), move || writer.put("other", value.clone()), is_overload);
         }
@@ -164,7 +168,8 @@ fn renewals_overtake_bulk_data_on_the_slow_links_of_a_member() {
             it.cluster.limit_bandwidth(&member, TWO_MEGABITS).unwrap();
         }
         let member = it.any_member();
-        let (store, value) = (it.cluster.store(&member).unwrap(), Bytes::from(vec![7; 90 << 10]));
+        let store = it.cluster.store(&member).unwrap();
+        let value = Bytes::from(vec![7; 90 << 10]);
         it.repeat((40, SECOND), move || store.put("large", value.clone()), is_overload);
         it.run(SECOND * 30);
         it.finish();
@@ -176,7 +181,8 @@ fn renewals_overtake_bulk_data_on_the_slow_links_of_a_member() {
 fn bystanders_make_progress_beside_greedy_clients() {
     for seed in 0..repetitions(60) {
         let mut it = Neighborhood::new(seed, |builder| builder);
-        let (store, value) = (it.client("greedy"), Bytes::from(vec![7; 100_000]));
+        let store = it.client("greedy");
+        let value = Bytes::from(vec![7; 100_000]);
         for first in 0..20 {
             let puts = (0..100).map(|at| Op::put(format!("keys/{first}/{at}"), ""));
             store.txn().then(puts.collect::<Vec<_>>()).wait().unwrap();
@@ -190,7 +196,8 @@ fn bystanders_make_progress_beside_greedy_clients() {
         let exists = || Compare::version(KeyRange::prefix("keys/")).greater_than(0);
         let scan = move |store: &Store| (0..99).fold(store.txn(), |txn, _| txn.when(exists()));
         for number in 0..=it.rng.below(3) {
-            let (store, value) = (it.client(&format!("greedy{number}")), value.clone());
+            let store = it.client(&format!("greedy{number}"));
+            let value = value.clone();
             match (seed + number) % 3 {
                 0 => it.repeat((100, SECOND), move || store.put("k", value.clone()), is_overload),
                 1 => {
@@ -224,7 +231,8 @@ fn nearly_full_disks_recover_after_a_deletion() {
             disk.set_capacity(Some(disk.used() + (2 << 20) + it.rng.below(50_000)));
         }
         it.add_bystanders(Duration::ZERO, quorate::Error::is_no_space);
-        let (store, value) = (it.client("filler"), Bytes::from(vec![7; 10_000]));
+        let store = it.client("filler");
+        let value = Bytes::from(vec![7; 10_000]);
         let put = |key: String| {
             let fits = |_: &_| {
                 let result = store.put(key.clone(), value.clone()).wait();
@@ -267,7 +275,8 @@ fn a_member_with_a_smaller_disk_returns_after_a_deletion() {
         for (disk, kib) in disks.iter().zip([2_000, if seed % 2 == 0 { 99_999 } else { 3_000 }]) {
             disk.set_capacity(Some(disk.used() + (kib << 10) + it.rng.below(50_000)));
         }
-        let (full, store) = (it.members().remove(0), it.members().remove(2));
+        let full = it.members().remove(0);
+        let store = it.members().remove(2);
         it.hold(&store, SECOND * 10);
         for at in 0..160 + it.rng.below(50) {
             let put = store.put(format!("data/{at:03}"), vec![7; 20_000]).wait();
@@ -292,7 +301,8 @@ fn no_client_loses_its_session_if_two_of_five_members_are_cut_off() {
         for at in 0..30 {
             it.hold(&it.client(&format!("worker{at}")), Duration::ZERO);
         }
-        let (leader, mut names) = (it.cluster.leader().unwrap(), it.cluster.names());
+        let leader = it.cluster.leader().unwrap();
+        let mut names = it.cluster.names();
         names.retain(|name| *name != leader);
         names.rotate_left(it.rng.position(4));
         let minority: Vec<_> = names.drain(..2).collect();

@@ -50,7 +50,8 @@ impl Scenario {
         F: IntoFuture<IntoFuture: Send + 'static, Output: Send + 'static> + Send + 'static,
     {
         let member = self.store(&self.cluster.member_of(client).unwrap());
-        let (before, (sender, receiver)) = (revision(&member), std::sync::mpsc::channel());
+        let before = revision(&member);
+        let (sender, receiver) = std::sync::mpsc::channel();
         self.cluster.spawn(async move {
             let result = write.await;
             sender.send(result).unwrap();
@@ -217,7 +218,8 @@ fn a_member_that_lags_does_not_serve_a_client() {
 #[test]
 fn a_session_does_not_renew_a_later_lease_with_its_id() {
     let scenario = Scenario::for_clients();
-    let (store, member) = (scenario.client("worker", "a"), scenario.store("b"));
+    let store = scenario.client("worker", "a");
+    let member = scenario.store("b");
     let lease = scenario.wait(member.grant(TTL * 3).id(LeaseId::new(7))).unwrap().id;
     let session = scenario.wait(store.session(TTL).lease(lease)).unwrap();
     scenario.wait(member.revoke(lease)).unwrap();

@@ -54,7 +54,8 @@ fn one_election_replaces_a_crashed_leader_in_a_tenth_of_the_timeout() {
         let cluster = with_default_timers(seed).members(size).build().unwrap();
         let leader = cluster.wait_for_leader().unwrap();
         cluster.run_for(ELECTION).unwrap();
-        let (before, mut others) = (term(&cluster, &leader), cluster.names());
+        let before = term(&cluster, &leader);
+        let mut others = cluster.names();
         others.retain(|name| *name != leader);
         others.get(behind).into_iter().for_each(|name| cluster.cut(&leader, name).unwrap());
         time_of_put(&cluster, &cluster.store(&leader).unwrap());
@@ -70,7 +71,8 @@ fn one_election_replaces_a_crashed_leader_in_a_tenth_of_the_timeout() {
 #[test]
 fn a_voter_that_has_vanished_delays_the_election_by_a_tick() {
     let cluster = with_default_timers(7).members(5).build().unwrap();
-    let (leader, mut others) = (cluster.wait_for_leader().unwrap(), cluster.names());
+    let leader = cluster.wait_for_leader().unwrap();
+    let mut others = cluster.names();
     others.retain(|name| *name != leader);
     cluster.run_for(ELECTION).unwrap();
     cluster.cut_power(&others[0]).unwrap();
@@ -148,7 +150,8 @@ fn a_restart_ends_the_sessions_of_the_previous_boot_and_late_evidence_ends_no_ot
 fn a_closed_connection_ends_the_session_of_a_client_after_the_grace() {
     let it = Scenario::with_default_timers();
     let store = it.client("worker", &it.others[0]);
-    let (plain, tied) = (it.wait(store.session(LONG_TTL)).unwrap(), it.tied_session(&store));
+    let plain = it.wait(store.session(LONG_TTL)).unwrap();
+    let tied = it.tied_session(&store);
     let of_other = it.tied_session(&it.wait(it.cluster.connect("other", Access::all())).unwrap());
     it.cluster.reset_connection("worker").unwrap();
     it.cluster.pause_client("worker", ELECTION * 2).unwrap();
@@ -165,7 +168,8 @@ fn a_client_that_returns_too_late_learns_at_once_that_its_session_has_ended() {
     for is_leader in [false, true] {
         let it = Scenario::with_default_timers();
         let store = it.client("worker", if is_leader { &it.leader } else { &it.others[0] });
-        let (plain, tied) = (it.wait(store.session(LONG_TTL)).unwrap(), it.tied_session(&store));
+        let plain = it.wait(store.session(LONG_TTL)).unwrap();
+        let tied = it.tied_session(&store);
         it.cluster.reset_connection("worker").unwrap();
         it.cluster.pause_client("worker", ELECTION).unwrap();
         it.run(ELECTION * 3 / 2);
@@ -259,7 +263,8 @@ fn a_member_that_was_silent_reports_no_crash() {
 fn a_session_that_ends_on_a_crash_promises_no_time_and_cannot_be_adopted() {
     let it = Scenario::with_default_timers();
     for store in [it.store(&it.leader), it.client("worker", &it.leader)] {
-        let (tied, plain) = (it.tied_session(&store), it.wait(store.session(LONG_TTL)).unwrap());
+        let tied = it.tied_session(&store);
+        let plain = it.wait(store.session(LONG_TTL)).unwrap();
         let guard = it.wait(store.lock("l").acquire(&tied)).unwrap();
         let before = guard.valid_until();
         it.run(ELECTION);

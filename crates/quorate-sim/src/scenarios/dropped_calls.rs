@@ -32,7 +32,8 @@ fn a_dropped_hold_is_undone() {
 fn two_dropped_calls_of_one_lease_leave_no_key() {
     let scenario = Scenario::new();
     let [one, other] = &scenario.others;
-    let (own_session, other_session) = (scenario.session(one), scenario.session(other));
+    let own_session = scenario.session(one);
+    let other_session = scenario.session(other);
     let _guard = scenario.lock(other, &other_session);
     let store = scenario.store(one);
     let acquire = || store.lock("l").acquire_with_lease(own_session.lease());

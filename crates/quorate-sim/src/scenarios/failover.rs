@@ -139,7 +139,8 @@ fn sessions_outlive_elections_with_the_shortest_election_timeout() {
 /// Cuts all links for 30 seconds, so that the cluster has no majority.
 fn isolate_all(cluster: &Cluster) {
     cluster.names().iter().for_each(|name| cluster.isolate(name).unwrap());
-    let (cluster, clock) = (cluster.clone(), cluster.clock());
+    let clock = cluster.clock();
+    let cluster = cluster.clone();
     cluster.clone().spawn(async move {
         clock.sleep(Duration::from_secs(30)).await;
         cluster.heal();
@@ -157,8 +158,9 @@ fn a_candidate_leads_again_after_30_s_without_a_majority() {
         cluster.wait_for_leader().unwrap();
         let tokens: Arc<Mutex<Vec<Revision>>> = Arc::default();
         for name in cluster.names() {
-            let (store, clock, tokens) =
-                (cluster.store(&name).unwrap(), cluster.clock(), Arc::clone(&tokens));
+            let store = cluster.store(&name).unwrap();
+            let clock = cluster.clock();
+            let tokens = Arc::clone(&tokens);
             cluster.spawn(async move {
                 let work = async |leadership: Leadership| {
                     tokens.lock().push(leadership.token());

@@ -25,8 +25,8 @@ impl Scenario {
 
     /// Checks that another member receives [`VALUES`] in order, each in its first attempt.
     fn assert_untouched(&self, context: &str) {
-        let (queue, session) =
-            (self.store(&self.others[1]).queue("q"), self.session(&self.others[1]));
+        let queue = self.store(&self.others[1]).queue("q");
+        let session = self.session(&self.others[1]);
         for value in VALUES {
             let job = self.wait(queue.try_claim(&session)).unwrap().expect("a job is not ready");
             assert_eq!((job.value(), job.attempt()), (value.as_bytes(), 1), "{context}");
@@ -70,7 +70,8 @@ fn a_loop_that_drops_each_pending_claim_loses_no_job() {
 fn a_worker_that_stops_costs_no_attempt() {
     let (scenario, queue, _) = Scenario::with_jobs();
     let worker = queue.work(|_| pending::<Result<()>>()).concurrency(2).grace(CLEANUP / 2);
-    let (handle, stopped) = (worker.handle(), scenario.start(worker));
+    let handle = worker.handle();
+    let stopped = scenario.start(worker);
     assert_eq!(scenario.wait(queue.counts()).unwrap().claimed, 2);
     handle.stop();
     scenario.run(CLEANUP);
@@ -83,8 +84,8 @@ fn a_worker_that_stops_costs_no_attempt() {
 fn a_claim_returns_an_urgent_job_enqueued_concurrently() {
     for steps in 0..10 {
         let scenario = Scenario::new();
-        let (queue, session) =
-            (scenario.store(&scenario.leader).queue("q"), scenario.session(&scenario.leader));
+        let queue = scenario.store(&scenario.leader).queue("q");
+        let session = scenario.session(&scenario.leader);
         scenario.wait(queue.enqueue("late").priority(9)).unwrap();
         let urgent = queue.enqueue("urgent").priority(1);
         scenario.cluster.spawn(async move { assert!(urgent.await.is_ok()) });

@@ -38,7 +38,8 @@ fn count_entries(scenario: &Scenario, store: &Store, condition: Compare) -> u64 
 
 /// Returns the number of polls that a call needs after its node has responded.
 fn count_polls<T>(scenario: &Scenario, call: impl Future<Output = Result<T>>) -> usize {
-    let (mut call, mut context) = (pin!(call), Context::from_waker(Waker::noop()));
+    let mut call = pin!(call);
+    let mut context = Context::from_waker(Waker::noop());
     assert!(call.as_mut().poll(&mut context).is_pending());
     scenario.run(Duration::from_secs(1));
     for polls in 1..100 {

@@ -210,7 +210,8 @@ impl MemberScenario {
     /// Cuts a link, and drops the envelopes in flight on that link.
     fn cut_and_drop(&self, from: &str, to: &str) {
         self.cut(from, to).unwrap();
-        let (from, to) = (self.position(from).unwrap(), self.position(to).unwrap());
+        let from = self.position(from).unwrap();
+        let to = self.position(to).unwrap();
         self.shared.world.lock().drop_envelopes(from, to);
     }
 
@@ -225,15 +226,18 @@ impl MemberScenario {
     /// Starts a client that writes continuously, and returns a slot with its longest write latency.
     fn write_load(&self, through: &str) -> Arc<Mutex<Duration>> {
         let longest = Arc::new(Mutex::new(Duration::ZERO));
-        let (cluster, measured) = (self.0.clone(), Arc::clone(&longest));
-        let (store, clock) = (self.store(through).unwrap(), self.clock());
+        let cluster = self.0.clone();
+        let measured = Arc::clone(&longest);
+        let store = self.store(through).unwrap();
+        let clock = self.clock();
         self.spawn(async move {
             loop {
                 let began = clock.now();
                 if let Err(error) = store.put("load", "1").await {
                     return cluster.fail(format!("a write fails: {error}"));
                 }
-                let (took, mut longest) = (clock.now().saturating_sub(began), measured.lock());
+                let took = clock.now().saturating_sub(began);
+                let mut longest = measured.lock();
                 *longest = took.max(*longest);
             }
         });
@@ -282,8 +286,8 @@ impl MemberScenario {
     /// configuration has the same voters.
     #[track_caller]
     fn voters(&self, name: &str) -> String {
-        let (list, conf) =
-            (self.list(name), self.inspect(name, |core| core.inspector().active_conf()));
+        let list = self.list(name);
+        let conf = self.inspect(name, |core| core.inspector().active_conf());
         let voters = list.members.iter().filter(|member| member.role == MemberRole::Voter);
         assert_eq!(voters.clone().map(|member| member.id).collect::<Vec<_>>(), conf.voters);
         assert_eq!(conf.voters_outgoing, []);

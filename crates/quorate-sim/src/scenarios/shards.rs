@@ -40,7 +40,8 @@ impl ShardScenario {
 
     /// Starts a worker whose work needs `finish` to stop. The grace period is 2 s.
     fn start(&self, store: &Store, name: &str, finish: Duration) -> RoleHandle {
-        let (activity, cluster) = (Arc::clone(&self.activity), self.scenario.cluster.clone());
+        let activity = Arc::clone(&self.activity);
+        let cluster = self.scenario.cluster.clone();
         let worker = name.to_owned();
         let run = store.shards("s", self.count).run(name, async move |shard: Shard| {
             activity.lock().starts += 1;
@@ -175,7 +176,8 @@ fn a_worker_that_restarts_moves_no_shard_of_the_others() {
         it.start(&it.client(name), name, Duration::ZERO);
         it.after(SECOND);
     }
-    let (before, starts) = (it.after(SECOND), it.activity.lock().starts);
+    let before = it.after(SECOND);
+    let starts = it.activity.lock().starts;
     it.scenario.cluster.crash_client("b").unwrap();
     it.start(&it.member(), "b", Duration::ZERO);
     assert_eq!(it.after(TTL * 3), before);

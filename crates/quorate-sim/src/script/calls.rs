@@ -66,7 +66,8 @@ impl ClusterScript {
         call: impl Future<Output = quorate::Result<T>> + Send + 'static,
     ) -> ScriptResult {
         self.calls += 1;
-        let (number, results) = (self.calls, Arc::clone(&self.results));
+        let number = self.calls;
+        let results = Arc::clone(&self.results);
         self.cluster()?.spawn(async move {
             let line = match call.await {
                 Ok(result) => format!("#{number} {text}: {result}"),
@@ -116,7 +117,8 @@ impl ClusterScript {
             }
             "read" => self.read(&store, args)?,
             _ => {
-                let (range, at) = (args.range()?.range, args.revision()?);
+                let range = args.range()?.range;
+                let at = args.revision()?;
                 let call = range_read(&store, range, at).serializable();
                 let results = Arc::clone(&self.results);
                 self.cluster()?.spawn(async move {
@@ -132,7 +134,8 @@ impl ClusterScript {
     }
 
     fn put(&mut self, store: &Store, args: &mut ScriptArgs<'_>) -> ScriptResult {
-        let (key, value): (String, String) = (args.next()?, args.next()?);
+        let key: String = args.next()?;
+        let value: String = args.next()?;
         let repeats = args.key("size")?.map_or(1, |size: usize| size.div_ceil(value.len()));
         let value = value.repeat(repeats);
         let text = format!("put {key}={}", output::short(value.as_bytes()));
@@ -143,7 +146,8 @@ impl ClusterScript {
 
     /// Sets a key if its mod revision equals the argument `seen=`. Otherwise reads the key.
     fn swap(&mut self, store: &Store, args: &mut ScriptArgs<'_>) -> ScriptResult {
-        let (key, value): (String, String) = (args.next()?, args.next()?);
+        let key: String = args.next()?;
+        let value: String = args.next()?;
         let seen = Revision::new(args.key("seen")?.unwrap_or(0));
         let keys = [Some(key.clone()), args.key("also")?].into_iter().flatten();
         let puts: Vec<_> = keys.map(|key| Op::put(key, value.clone())).collect();
@@ -167,7 +171,8 @@ impl ClusterScript {
     }
 
     fn read(&mut self, store: &Store, args: &mut ScriptArgs<'_>) -> ScriptResult {
-        let (KeyArg { text, range }, at) = (args.range()?, args.revision()?);
+        let KeyArg { text, range } = args.range()?;
+        let at = args.revision()?;
         let mut text = format!("read {text}");
         if let Some(at) = at {
             text = format!("{text} at {at}");
@@ -194,7 +199,8 @@ impl ClusterScript {
             _ => {
                 let store = self.store(&args.next::<String>()?)?;
                 let ttl = if name == "grant" { args.next()? } else { 0 };
-                let (first, timeout): (u64, _) = (args.next()?, args.timeout()?);
+                let first: u64 = args.next()?;
+                let timeout = args.timeout()?;
                 for id in first..first + args.key("many")?.unwrap_or(1) {
                     self.call_lease(name, &store, id, ttl, timeout)?;
                 }
@@ -243,7 +249,8 @@ impl ClusterScript {
             }
             _ => {
                 let call = store.session(Duration::ZERO).lease(lease).timeout(timeout);
-                let (sessions, number) = (Arc::clone(&self.sessions), self.calls + 1);
+                let sessions = Arc::clone(&self.sessions);
+                let number = self.calls + 1;
                 self.spawn(format!("open {id}"), async move {
                     let session = call.await?;
                     let left = session.remaining().as_millis();
@@ -274,12 +281,14 @@ impl ClusterScript {
     /// Queues the deletion of a key at the node of a session, as a dropped lock guard does.
     fn delete_later(&self, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let opened_by: u64 = args.next()?;
-        let (member, key) = (args.next::<String>()?, args.next::<String>()?);
+        let member = args.next::<String>()?;
+        let key = args.next::<String>()?;
         let backend = self.cluster()?.backend(&member)?;
         let (_, found) = backend.local().ok_or("no member")?.reader()?.get(key.as_bytes(), None)?;
         let range = KeyRange::key(key);
         let created = CompareTarget::CreateRevision(found.ok_or("no such key")?.create_revision());
-        let (operator, target) = (CompareOperator::Equal, created);
+        let operator = CompareOperator::Equal;
+        let target = created;
         let compares = vec![CompareCondition { range: range.clone(), operator, target }];
         let success = vec![OpCommand::Delete(DeleteCommand { range, prev: false })];
         let command = Command::Txn(TxnCommand { compares, success, failure: Vec::new() });

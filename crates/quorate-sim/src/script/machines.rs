@@ -77,7 +77,8 @@ impl ClusterScript {
         let mut end = |name: &str| -> ScriptResult<Option<usize>> {
             args.key::<String>(name)?.map(|name| self.member(&name)).transpose()
         };
-        let (from, to) = (end("from")?, end("to")?);
+        let from = end("from")?;
+        let to = end("to")?;
         let kind = match args.key::<String>("kind")? {
             Some(word) => {
                 let found = ENVELOPE_KINDS.iter().find(|(kind, _)| *kind == word);
@@ -120,7 +121,8 @@ impl ClusterScript {
                 self.print(format!("{} duplicated", positions.len()));
             }
             "cut" => {
-                let (from, to): (String, String) = (args.next()?, args.next()?);
+                let from: String = args.next()?;
+                let to: String = args.next()?;
                 self.cluster()?.cut(&from, &to)?;
             }
             "isolate" => self.cluster()?.isolate(&args.next::<String>()?)?,
@@ -154,7 +156,8 @@ impl ClusterScript {
         for HeldEnvelope { from, to, envelope } in taken {
             let mut world = self.world()?.lock();
             let text = world.trace.envelope_text(to, &envelope);
-            let (sender, receiver) = (world.name(from), world.name(to));
+            let sender = world.name(from);
+            let receiver = world.name(to);
             let suffix =
                 if world.deliver_from_member(from, to, envelope) { "" } else { ": it is down" };
             drop(world);
@@ -295,7 +298,8 @@ impl World {
         node.stalled_until = 0;
         let generation = node.generation;
         let Some(running) = node.running() else { return };
-        let (writing, working) = (running.writing.is_some(), running.is_job_running);
+        let writing = running.writing.is_some();
+        let working = running.is_job_running;
         for _ in 0..running.queues.value_reads.len() {
             self.schedule(Duration::ZERO, SimEvent::ValuesRead { node: position, generation });
         }

@@ -35,7 +35,8 @@ impl PrintedState {
             *self = Self::default();
             return;
         };
-        let (status, name) = (core.status(), &node.name);
+        let status = core.status();
+        let name = &node.name;
         let leads = (status.role == RaftRole::Leader).then(|| status.term.get());
         match (self.leads, leads) {
             (_, Some(term)) if self.leads != leads => {
@@ -89,7 +90,8 @@ impl ClusterScript {
                 text = text.replace(&node.member.to_string(), &node.name);
             }
             if self.prints_time {
-                let (ms, rest) = (world.now / 1_000_000, world.now % 1_000_000);
+                let ms = world.now / 1_000_000;
+                let rest = world.now % 1_000_000;
                 let rest = if rest == 0 { String::new() } else { format!(".{rest:06}") };
                 text = format!("{ms}{rest}ms {text}");
             }
@@ -100,7 +102,8 @@ impl ClusterScript {
 
     /// Prints everything that has happened since the last call.
     pub(super) fn print_events(&mut self) -> ScriptResult {
-        let (mut lines, mut printed) = (Vec::new(), std::mem::take(&mut self.printed));
+        let mut lines = Vec::new();
+        let mut printed = std::mem::take(&mut self.printed);
         let world = self.world()?.lock();
         for event in world.trace.after(self.processed_events) {
             if self.prints_all || is_notable(&world, event, self.is_electing) {
@@ -113,7 +116,8 @@ impl ClusterScript {
         }
         let seen = world.trace.count();
         drop(world);
-        (self.processed_events, self.printed) = (seen, printed);
+        self.processed_events = seen;
+        self.printed = printed;
         lines.append(&mut self.results.lock());
         lines.into_iter().for_each(|line| self.print(line));
         Ok(())
@@ -196,7 +200,9 @@ fn format_status(world: &World, core: &NodeCore) -> String {
         RaftRole::Candidate => "is a candidate".to_owned(),
     };
     let mut text = format!(" {role} in term {}: ", status.term);
-    let (last, commit, applied) = (status.last_index, status.commit, status.applied);
+    let last = status.last_index;
+    let commit = status.commit;
+    let applied = status.applied;
     let _ = write!(text, "log to {last}, commit {commit}, applied {applied}");
     let _ = write!(text, ", revision {}", status.revision);
     if let Some(compacted) = status.compacted {
@@ -215,7 +221,8 @@ fn format_status(world: &World, core: &NodeCore) -> String {
 fn format_gc_progress(core: &NodeCore) -> String {
     let mvcc = core.machine().mvcc();
     let show = |at: Option<Revision>| at.map_or_else(|| "none".to_owned(), |at| at.to_string());
-    let (removed, compacted) = (show(mvcc.collected()), show(mvcc.compacted()));
+    let removed = show(mvcc.collected());
+    let compacted = show(mvcc.compacted());
     let versions = mvcc.stats().versions;
     format!(" has collected garbage up to {removed}, compacted to {compacted}, {versions} versions")
 }
@@ -234,7 +241,8 @@ fn format_history(core: &NodeCore) -> String {
     let snapshot = core.machine().snapshot();
     let from = snapshot.compacted().map_or_else(String::new, |at| format!(" from {at}"));
     let record = |record: &Record| {
-        let (at, key) = (record.main(), String::from_utf8_lossy(record.key()));
+        let at = record.main();
+        let key = String::from_utf8_lossy(record.key());
         if record.is_tombstone() {
             return format!("{at}: {key} deleted");
         }
@@ -253,7 +261,8 @@ fn format_history(core: &NodeCore) -> String {
 fn log_terms(core: &NodeCore) -> String {
     let Some(log) = core.inspect().map(|view| view.log) else { return ": none".to_owned() };
     let persisted = core.inspector().persisted_index().get();
-    let (base, term) = (log.base.index, log.base.term);
+    let base = log.base.index;
+    let term = log.base.term;
     let mut text = match base.get() {
         GENESIS_INDEX => {
             (0..GENESIS_INDEX).fold(":".to_owned(), |text, _| format!("{text} {term}"))
@@ -261,7 +270,8 @@ fn log_terms(core: &NodeCore) -> String {
         _ => format!(": ..{base}/{term}"),
     };
     for entry in log.entries.iter() {
-        let (index, term) = (entry.index.get(), entry.term);
+        let index = entry.index.get();
+        let term = entry.term;
         if index == log.commit.get() + 1 {
             text.push_str(" |");
         }
@@ -276,7 +286,8 @@ fn format_leases(core: &NodeCore) -> String {
     let mut text = format!(" lease clock {}", leases.clock().now);
     for id in leases.ids_by_expiry() {
         let Some(info) = core.lease_info(id, &LeaseFilter::default()) else { continue };
-        let (remaining, granted) = (info.remaining_ttl.as_millis(), info.granted_ttl.as_millis());
+        let remaining = info.remaining_ttl.as_millis();
+        let granted = info.granted_ttl.as_millis();
         let _ = write!(text, ", {id}: {remaining} of {granted} ms");
     }
     text
@@ -295,7 +306,8 @@ fn format_sizes(core: &NodeCore, name: &str) -> String {
 
 /// Formats a key as `key=value@created/modified/version`.
 pub(super) fn key_value(kv: &KeyValue) -> String {
-    let (create, modified) = (kv.create_revision(), kv.mod_revision());
+    let create = kv.create_revision();
+    let modified = kv.mod_revision();
     format!("{}={}@{create}/{modified}/{}", short(kv.key()), short(kv.value()), kv.version())
 }
 

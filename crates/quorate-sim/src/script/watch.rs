@@ -122,7 +122,8 @@ impl ClusterScript {
     }
 
     fn start_watcher(&mut self, args: &mut ScriptArgs<'_>) -> ScriptResult {
-        let (member, key): (String, String) = (args.next()?, args.next()?);
+        let member: String = args.next()?;
+        let key: String = args.next()?;
         let progress = args.key("progress")?.map(Duration::from_millis);
         let mut is = |name: &str, value: &str| -> ScriptResult<bool> {
             Ok(args.key::<String>(name)?.is_some_and(|given| given == value))
@@ -154,7 +155,8 @@ impl ClusterScript {
                 return Ok(());
             }
         };
-        let (node, created) = (self.cluster()?.machine_id(&member)?, watcher.created_revision());
+        let node = self.cluster()?.machine_id(&member)?;
+        let created = watcher.created_revision();
         let watch_checks = self.watchers.watch_checks.as_ref().ok_or("no cluster yet")?;
         let id = watch_checks.begin(self.cluster()?, node, created, &options);
         let shared = Arc::new(Mutex::new(SharedWatcher { watcher: Some(watcher), waker: None }));
@@ -167,11 +169,14 @@ impl ClusterScript {
     /// Prints the events of a watcher from now on, as soon as they arrive.
     fn follow(&mut self, number: usize) -> ScriptResult {
         let watch_checks = self.watchers.watch_checks.clone().ok_or("no cluster yet")?;
-        let (cluster, results) = (self.cluster()?.clone(), Arc::clone(&self.results));
+        let cluster = self.cluster()?.clone();
+        let results = Arc::clone(&self.results);
         let found = number.checked_sub(1).and_then(|at| self.watchers.all.get_mut(at));
         let watcher = found.ok_or("no such watcher")?;
         watcher.is_followed = true;
-        let (id, shared, task_cluster) = (watcher.id, Arc::clone(&watcher.shared), cluster.clone());
+        let id = watcher.id;
+        let shared = Arc::clone(&watcher.shared);
+        let task_cluster = cluster.clone();
         cluster.spawn(async move {
             let next = || std::future::poll_fn(|context| shared.lock().poll(context));
             while let Some(batch) = next().await {

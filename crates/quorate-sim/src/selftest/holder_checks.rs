@@ -92,7 +92,8 @@ impl HolderChecks {
         world.add_checker(Box::new(LeaseChecker(Arc::clone(&leases))));
         world.replay_opened();
         drop(world);
-        let (cluster, replay) = (cluster.clone(), Arc::clone(replay));
+        let cluster = cluster.clone();
+        let replay = Arc::clone(replay);
         Self { cluster, replay, leases, records: Arc::default() }
     }
 
@@ -225,7 +226,8 @@ impl HolderChecks {
         holder: LeaseHolder,
         guard: &Arc<dyn Guard>,
     ) {
-        let (name, guard) = (name.clone(), Arc::downgrade(guard));
+        let name = name.clone();
+        let guard = Arc::downgrade(guard);
         self.record(|records| records.guards.push(GuardRecord { name, mode, holder, guard }));
         self.check_conflicts();
     }

@@ -74,7 +74,8 @@ impl Operator {
     }
 
     async fn run(mut self) {
-        let (clock, duration) = (self.cluster.clock(), self.plan.duration);
+        let clock = self.cluster.clock();
+        let duration = self.plan.duration;
         while self.world().is_founding {
             clock.sleep(self.plan.election / 4).await;
         }
@@ -143,7 +144,8 @@ impl Operator {
 
     /// Requests a change in the background, so that it races with the operator's next change.
     fn request_concurrent_change(&mut self, list: &MemberList) -> Option<()> {
-        let (through, member) = (self.rng.pick(&list.members)?, self.rng.pick(&list.members)?);
+        let through = self.rng.pick(&list.members)?;
+        let member = self.rng.pick(&list.members)?;
         let members = self.cluster.members(&through.name).ok()?;
         let call = match self.rng.below(3) {
             0 => members.remove(member.id),
@@ -157,8 +159,8 @@ impl Operator {
     }
 
     async fn invite(&mut self, list: &MemberList) -> Option<()> {
-        let ((name, address), stays_learner) =
-            (self.unused_machine(list)?, self.rng.chance(250_000));
+        let (name, address) = self.unused_machine(list)?;
+        let stays_learner = self.rng.chance(250_000);
         self.set_activity(&format!("invites {name}"));
         let invite = |members: &Members| {
             if stays_learner {

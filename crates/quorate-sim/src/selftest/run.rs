@@ -251,7 +251,8 @@ impl Run {
         let calls = if self.calls == DEFAULT_CALLS { None } else { Some(self.calls) };
         let option =
             |name, value: Option<u64>| value.map_or(String::new(), |it| format!(" {name} {it}"));
-        let (calls, ticks) = (option("--calls", calls), option("--ticks", self.ticks));
+        let calls = option("--calls", calls);
+        let ticks = option("--ticks", self.ticks);
         let holders = if self.holders { " --holders" } else { "" };
         let clients = if self.clients { " --clients" } else { "" };
         let values = if self.values_on_disk { " --values-on-disk" } else { "" };
@@ -291,7 +292,8 @@ impl Run {
         let values = ValuesOnDisk::draw(self.seed, self.values_on_disk, settings.election);
         let duration = self.draw_duration(&mut rng, &settings);
         let mut watchers = WatchWorkload::draw(self.seed, duration);
-        let (member_settings, max_pinned) = (settings.clone(), watchers.max_pinned);
+        let member_settings = settings.clone();
+        let max_pinned = watchers.max_pinned;
         let (faults, unreliable_clocks) = self.draw_faults(values.is_some());
         let founding = Founding::draw(self.seed, &settings, self.changes_members());
         let cluster = founding
@@ -310,7 +312,8 @@ impl Run {
         }
         cluster.shared.world.lock().set_watch_limits(watchers.watch_limits);
         let watch_checks = WatchChecks::new(&cluster, max_pinned);
-        let (history, replay) = (Arc::clone(history), Arc::clone(&watch_checks.replay));
+        let history = Arc::clone(history);
+        let replay = Arc::clone(&watch_checks.replay);
         let recorder = CheckedCaller { cluster: cluster.clone(), history, replay };
         let endpoints = Endpoints::new(&cluster, &watch_checks.replay);
         if self.clients {
@@ -428,7 +431,8 @@ impl Run {
         let unknown = calls.filter(|call| call.is_unknown_write()).count() as u64;
         let mut world = cluster.shared.world.lock();
         world.coverage.count_history(history);
-        let (counts, events) = (world.coverage.counts.clone(), world.trace.count());
+        let counts = world.coverage.counts.clone();
+        let events = world.trace.count();
         let trace = world.trace.take_lines();
         drop(world);
         let duration = cluster.clock().now();
@@ -476,7 +480,8 @@ fn check_recovery(
     let begun = cluster.clock().now();
     let bound = settings.election * RECOVERY_ELECTIONS;
     let has_opened = |cluster: &Cluster, name: &String| {
-        let (up, refuses) = (cluster.is_up(name), cluster.refuses(name));
+        let up = cluster.is_up(name);
+        let refuses = cluster.refuses(name);
         up.unwrap_or_default() || refuses.unwrap_or_default()
     };
     cluster.run_until(bound, |it| it.names().iter().all(|name| has_opened(it, name)))?;
@@ -527,7 +532,8 @@ fn check_watchers_catch_up(
     watch_checks.set_phase(WatchPhase::ReceiveOnly);
     cluster.run_until(SETTLE_TIMEOUT, Cluster::is_settled)?;
     // A client needs a round trip for each page of events, and a ping to learn the newest revision.
-    let (has_clients, mut received) = (!cluster.shared.world.lock().clients.is_empty(), None);
+    let has_clients = !cluster.shared.world.lock().clients.is_empty();
+    let mut received = None;
     while has_clients && received.replace(watch_checks.counts()) != received {
         cluster.run_for(settings.election)?;
     }
@@ -578,7 +584,9 @@ fn check_serves(
     let get = Operation::Get { key: RECOVERY_KEY.into(), at: None, serializable: false };
     let call = |op: Operation| {
         let limit = deadline.saturating_sub(cluster.clock().now()).max(Duration::from_millis(1));
-        let (caller, via, store) = (recorder.clone(), name.to_owned(), store.clone());
+        let caller = recorder.clone();
+        let via = name.to_owned();
+        let store = store.clone();
         cluster.block_on(async move { caller.call(u32::MAX, &via, &store, &op, limit).await })
     };
     for op in [get, put] {

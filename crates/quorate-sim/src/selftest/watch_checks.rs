@@ -180,7 +180,8 @@ impl WatchChecks {
                 return Some(ended);
             }
         };
-        let (upto, is_fragment) = (batch.revision(), batch.is_fragment());
+        let upto = batch.revision();
+        let is_fragment = batch.is_fragment();
         self.events.fetch_add(batch.events().len() as u64, Ordering::Relaxed);
         let (node, paths) = self.check_watcher(cluster, id, |watcher, replay| {
             let scope = &watcher.options().scope;
@@ -264,7 +265,8 @@ impl WatchChecks {
 
     /// Records that the consumer of a watch set has requested progress.
     pub(crate) fn set_requested(&self, cluster: &Cluster, set: SetId) {
-        let (state, replay) = (self.state.lock(), self.replay.lock());
+        let state = self.state.lock();
+        let replay = self.replay.lock();
         let waits = state.waiting_sets(&replay).contains(&set);
         drop((state, replay));
         if waits {
@@ -289,7 +291,8 @@ impl WatchChecks {
 
     /// Describes the first watcher selected by `which` that has not received everything yet.
     pub(crate) fn first_missing(&self, which: impl Fn(WatcherId) -> bool) -> Option<String> {
-        let (state, replay) = (self.state.lock(), self.replay.lock());
+        let state = self.state.lock();
+        let replay = self.replay.lock();
         let ids = (0..).map(WatcherId).zip(&state.watchers);
         let mut watcher = ids.filter_map(|(id, it)| it.as_ref().filter(|_| which(id)));
         watcher.find_map(|watcher| Some(format!("{watcher}: {}", watcher.missing(&replay)?)))
@@ -297,7 +300,8 @@ impl WatchChecks {
 
     /// Describes the first watcher that has not reported the newest revision on request.
     pub(crate) fn first_without_progress(&self) -> Option<String> {
-        let (state, replay) = (self.state.lock(), self.replay.lock());
+        let state = self.state.lock();
+        let replay = self.replay.lock();
         // A watch set reports no progress while a watcher in it waits for a future revision
         // (`WAT-26`).
         let waiting = state.waiting_sets(&replay);

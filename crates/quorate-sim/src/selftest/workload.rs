@@ -198,7 +198,8 @@ impl KvClient {
                 self.call(name, store, &op).await;
             }
             _ => {
-                let (txn, serializable) = (self.draw_txn(MAX_NESTING), false);
+                let txn = self.draw_txn(MAX_NESTING);
+                let serializable = false;
                 self.call(name, store, &Operation::Txn { txn, serializable }).await;
             }
         }
@@ -247,7 +248,8 @@ impl KvClient {
 
     /// Transfers the leadership to a random member. The result does not matter.
     async fn transfer_leadership(&mut self, names: &[String]) {
-        let (leader, to) = (self.cluster.leader(), self.rng.pick(names));
+        let leader = self.cluster.leader();
+        let to = self.rng.pick(names);
         let (Some(leader), Some(to)) = (leader, to) else { return };
         if let Ok(transfer) = self.cluster.transfer_leader(&leader, to) {
             drop(transfer.timeout(self.workload.timeout).await);

@@ -75,7 +75,8 @@ impl World {
     /// Records that a client has ended. Its host then fails all calls that are left.
     pub(crate) fn end_client(&mut self, position: usize) {
         let Some(client) = self.client_mut(position).filter(|it| it.is_running) else { return };
-        (client.is_running, client.paused_until) = (false, 0);
+        client.is_running = false;
+        client.paused_until = 0;
         client.host.wake();
         let id = client.id;
         self.checkers.iter_mut().for_each(|checker| checker.on_client_ended(id));
@@ -120,7 +121,8 @@ impl World {
         fault: Fault,
         duration: Duration,
     ) -> Option<String> {
-        let (running, now) = (self.running_clients(), self.now);
+        let running = self.running_clients();
+        let now = self.now;
         let position = *self.rng.pick(&running)?;
         match fault {
             Fault::ClientCrash => self.crash_client(position),
@@ -194,7 +196,8 @@ impl World {
     /// Adds frames that a link has produced to the event log.
     pub(crate) fn trace_frames(&mut self, id: SocketId, frames: Vec<Bytes>) {
         let [client, member] = self.connection(id).sockets.each_ref().map(|it| it.owner);
-        let (client, is_from_client) = (self.name(client), id.end == CLIENT_END);
+        let client = self.name(client);
+        let is_from_client = id.end == CLIENT_END;
         self.add(TraceEvent::Streamed { client, member, is_from_client, frames });
     }
 
@@ -203,7 +206,8 @@ impl World {
         let connection = self.connection(id);
         let capacity = connection.capacity;
         let [own, other] = connection.ends(id.end);
-        let (len, room) = (bytes.len().min(MAX_PIECE_BYTES), capacity - other.inbox_bytes);
+        let len = bytes.len().min(MAX_PIECE_BYTES);
+        let room = capacity - other.inbox_bytes;
         // As in TCP, a writer waits for more room, or the pieces would become ever smaller.
         let len = if room < len.min(capacity / 2) { 0 } else { len.min(room) };
         own.is_blocked = len == 0;

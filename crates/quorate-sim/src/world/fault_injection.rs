@@ -267,7 +267,8 @@ impl World {
     }
 
     fn inject_clock_fault(&mut self, position: usize, duration: Duration) -> Option<String> {
-        let (now, stops) = (self.now, self.rng.chance(500_000));
+        let now = self.now;
+        let stops = self.rng.chance(500_000);
         let node = self.nodes.get_mut(position)?;
         if stops {
             node.clock.set_rate(now, -999_000);
@@ -317,7 +318,8 @@ impl World {
     }
 
     fn fail_disk(&mut self, fault: Fault, position: usize, duration: Duration) -> Option<String> {
-        let (at, sync) = (self.rng.below(MAX_OPS_BEFORE_FAILURE), self.rng.chance(500_000));
+        let at = self.rng.below(MAX_OPS_BEFORE_FAILURE);
+        let sync = self.rng.chance(500_000);
         let node = self.nodes.get_mut(position)?;
         node.has_io_faults = true;
         match fault {

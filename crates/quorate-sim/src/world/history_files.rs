@@ -18,7 +18,8 @@ impl World {
     /// Schedules the end of each read of values that the last iteration has started.
     pub(super) fn start_value_reads(&mut self, position: usize) {
         let Some(node) = self.nodes.get_mut(position) else { return };
-        let (generation, slow) = (node.generation, node.slow);
+        let generation = node.generation;
+        let slow = node.slow;
         let election = node.settings.election_timeout;
         let Some(running) = node.running_mut() else { return };
         for _ in 0..std::mem::take(&mut running.queues.new_value_reads) {
@@ -128,7 +129,8 @@ impl World {
     pub(super) fn damage_history(&mut self, position: usize) -> Option<String> {
         let may_damage = |node: &&SimNode| !self.is_founding && self.are_others_intact(node);
         let node = self.nodes.get(position).filter(may_damage)?;
-        let (disk, path) = (node.disk.clone(), self.rng.pick(&node.files(HISTORY))?.clone());
+        let disk = node.disk.clone();
+        let path = self.rng.pick(&node.files(HISTORY))?.clone();
         // Most of a small file is padding, so prefer the bytes that are not zero.
         let draw_offset = |bytes: &[u8]| {
             let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();

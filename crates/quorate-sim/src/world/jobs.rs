@@ -12,7 +12,8 @@ impl World {
     pub(super) fn start_snapshot_job(&mut self, position: usize) {
         let latency = self.draw_latency(SYNC_LATENCY.0, SYNC_LATENCY.1 * 10);
         let Some(node) = self.nodes.get_mut(position) else { return };
-        let (generation, slow) = (node.generation, node.slow);
+        let generation = node.generation;
+        let slow = node.slow;
         let Some(running) = node.running_mut() else { return };
         if running.is_job_running || running.queues.jobs.is_empty() {
             return;

@@ -91,7 +91,9 @@ impl World {
         }
         let Some(node) = self.nodes.get_mut(position) else { return };
         node.next_generation();
-        (node.disk, node.state, node.is_damaged) = (disk, ProcessState::Down, false);
+        node.disk = disk;
+        node.state = ProcessState::Down;
+        node.is_damaged = false;
         node.set_config(node.config.clone());
         self.lost.insert(node.member);
         self.notify_replaced(position);
@@ -147,7 +149,8 @@ impl World {
             return false;
         }
         let Some(newest) = self.newest().map(NodeCore::machine) else { return true };
-        let (up, applied) = (|| running_members(&self.nodes).map(|(_, it)| it), newest.applied().0);
+        let up = || running_members(&self.nodes).map(|(_, it)| it);
+        let applied = newest.applied().0;
         let is_current = |core: &NodeCore| {
             let status = core.status();
             (status.last_index, status.state) == (applied, MemberState::Active)

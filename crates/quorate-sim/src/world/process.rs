@@ -142,7 +142,8 @@ impl World {
     }
 
     fn report_opened(&mut self, position: usize, status: CoreStatus) {
-        let (applied, last) = (status.applied.get(), status.last_index.get());
+        let applied = status.applied.get();
+        let last = status.last_index.get();
         self.add(TraceEvent::Opened { node: position, applied, last });
         if let Some(obstacle) = status.obstacle.filter(|_| status.state == MemberState::Healing) {
             self.add(TraceEvent::Note { text: format!("{}: {obstacle}", self.name(position)) });
@@ -156,7 +157,8 @@ impl World {
     /// Returns `None` if the process does not crash, which is always so if crashes are disabled.
     pub(super) fn draw_open_crash(&mut self) -> Option<(u64, PowerFailure)> {
         let has = |fault| self.faults_enabled && !self.suspends_crashes && self.faults.has(fault);
-        let (killed, loses_power) = (has(Fault::Crash), has(Fault::PowerLoss));
+        let killed = has(Fault::Crash);
+        let loses_power = has(Fault::PowerLoss);
         if !(killed || loses_power) || !self.rng.chance(OPEN_CRASH_RATE) {
             return None;
         }
@@ -235,9 +237,11 @@ impl World {
             Err(error) => return self.halt(position, error),
         };
         api.publish(&driver.core);
-        let (sends, searches) = (take(&mut queues.sends), take(&mut queues.searches));
+        let sends = take(&mut queues.sends);
+        let searches = take(&mut queues.searches);
         let (applied, _) = driver.core.machine().applied();
-        let (term, applied) = (driver.core.term().get(), applied.get());
+        let term = driver.core.term().get();
+        let applied = applied.get();
         if take(&mut running.has_new_directory) {
             self.on_created(position);
         }
@@ -290,7 +294,8 @@ impl World {
         let latency = self.draw_latency(SYNC_LATENCY.0, SYNC_LATENCY.1);
         let now = self.now;
         let Some(node) = self.nodes.get_mut(position) else { return };
-        let (generation, begins) = (node.generation, now.max(node.stalled_until));
+        let generation = node.generation;
+        let begins = now.max(node.stalled_until);
         let takes = latency.saturating_add(node.slow);
         let Some(running) = node.running_mut() else { return };
         let queues = &mut running.queues;
@@ -356,8 +361,8 @@ impl World {
     /// Writes the current batch to the disk, and reports the result to the core.
     pub(crate) fn write(&mut self, position: usize) {
         let Some(node) = self.nodes.get_mut(position) else { return };
-        let (generation, retry_at) =
-            (node.generation, self.now.saturating_add(nanos(SPACE_CHECK_INTERVAL)));
+        let generation = node.generation;
+        let retry_at = self.now.saturating_add(nanos(SPACE_CHECK_INTERVAL));
         let Some(running) = node.running_mut() else { return };
         let Some(batch) = running.writing.take() else { return };
         match running.log.write(&batch) {
@@ -396,8 +401,8 @@ impl World {
 
     /// Records whether the disk is full, and reports a change to the core.
     fn update_disk_space(&mut self, position: usize, room: LogRoom) {
-        let (full, space_check_at) =
-            (room != LogRoom::Enough, self.now.saturating_add(nanos(SPACE_CHECK_INTERVAL)));
+        let full = room != LogRoom::Enough;
+        let space_check_at = self.now.saturating_add(nanos(SPACE_CHECK_INTERVAL));
         let Some(node) = self.nodes.get_mut(position) else { return };
         let Some(running) = node.running_mut() else { return };
         running.space_check_at = space_check_at;
@@ -480,7 +485,8 @@ impl World {
     pub(crate) fn crash(&mut self, position: usize, power: bool) {
         let is_creating = self.nodes.get(position).and_then(SimNode::running_plan).is_some();
         let max_ops = if is_creating { MAX_OPS_BEFORE_OPEN_CRASH } else { MAX_OPS_BEFORE_CRASH };
-        let (batch, within) = (self.rng.chance(500_000) && !is_creating, self.rng.below(max_ops));
+        let batch = self.rng.chance(500_000) && !is_creating;
+        let within = self.rng.below(max_ops);
         let interrupted =
             if batch { InterruptedIo::Batch(within) } else { InterruptedIo::Job(within) };
         let power =

@@ -88,7 +88,8 @@ impl World {
                 delivery => delivery,
             };
             let arrives = self.transmit(self.now, delivery, || {
-                let (sender, message) = (sender.clone(), message.clone());
+                let sender = sender.clone();
+                let message = message.clone();
                 SimEvent::ArriveSearch { from, to, sender, message }
             });
             self.add(TraceEvent::Searched { from, to, message: message.clone(), arrives });
@@ -104,7 +105,8 @@ impl World {
         }
         let is_listed = |position: &usize| self.nodes[*position].is_behind_seed(address);
         let machines: Vec<_> = (0..self.nodes.len()).filter(is_listed).collect();
-        let (address, nodes) = (address.to_owned(), machines.len());
+        let address = address.to_owned();
+        let nodes = machines.len();
         if let Some(running) = self.nodes[from].running() {
             let resolved = MemberInput::Search(SearchInput::Resolved { address, nodes });
             running.api.mailbox.push_hint(resolved.into());
@@ -146,13 +148,15 @@ impl World {
     ///
     /// The reports of the transport arrive after the additional `delay`.
     pub(crate) fn report_gone(&mut self, position: usize, witness: usize, delay: Duration) {
-        let (member, node) = (self.nodes[position].member, &self.nodes[witness]);
+        let member = self.nodes[position].member;
+        let node = &self.nodes[witness];
         let is_cut =
             self.network.is_cut(position, witness) || self.network.is_cut(witness, position);
         if position == witness || is_cut || node.running().is_none() {
             return;
         }
-        let (generation, ended_at) = (node.generation, node.clock.at(self.now));
+        let generation = node.generation;
+        let ended_at = node.clock.at(self.now);
         for attempt in CONNECTION_ATTEMPTS {
             let event = SimEvent::Gone { witness, generation, member, ended_at };
             self.schedule(delay + Duration::from_millis(attempt), event);
@@ -182,7 +186,8 @@ impl World {
     /// An envelope for another member or another cluster is dropped.
     pub(crate) fn deliver(&mut self, from: NodeId, to: usize, envelope: Bytes) {
         let Some(running) = self.nodes.get(to).and_then(SimNode::running) else { return };
-        let (own, size) = (running.driver.core.address(), envelope.len());
+        let own = running.driver.core.address();
+        let size = envelope.len();
         let cluster = named_cluster(&envelope);
         if let Ok(envelope) = Envelope::open(own, from, envelope) {
             if cluster != own.cluster {

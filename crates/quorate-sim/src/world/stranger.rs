@@ -54,7 +54,9 @@ impl Stranger {
     /// Forges a hello for `victim`, and returns the sender's id and the hello. `newest` provides
     /// the current member list.
     fn forge_hello(&mut self, victim: &NodeCore, newest: &NodeCore) -> Option<(NodeId, Bytes)> {
-        let (own, known, rng) = (*victim.address(), victim.inspector().known_view(), &mut self.rng);
+        let own = *victim.address();
+        let known = victim.inspector().known_view();
+        let rng = &mut self.rng;
         let current = newest.inspector().known_view();
         let imitated = rng.pick(&current.members)?;
         let (node, incarnation) = match rng.below(4) {
@@ -86,7 +88,8 @@ impl Stranger {
 
     /// Forges a member's report about itself. The transport verifies only the sender's address.
     fn forge_report(&mut self, newest: &NodeCore) -> Option<(Contact, NodeReport)> {
-        let (members, rng) = (newest.machine().members(), &mut self.rng);
+        let members = newest.machine().members();
+        let rng = &mut self.rng;
         let imitated = members.iter().nth(rng.position(members.iter().len().max(1)))?;
         let name = if imitated.name.is_empty() || rng.chance(300_000) {
             STRANGER_NAME
@@ -152,7 +155,8 @@ impl Stranger {
 }
 
 fn view_entry(id: NodeId, incarnation: Incarnation) -> ViewMember {
-    let (name, address) = (STRANGER_NAME.to_owned(), STRANGER_NAME.to_owned());
+    let name = STRANGER_NAME.to_owned();
+    let address = STRANGER_NAME.to_owned();
     ViewMember {
         id,
         name,

@@ -113,7 +113,8 @@ fn describe_runs() -> String {
     for seed in 0..5 {
         let run = Run::new(Seed::new(seed)).calls(300).history();
         let report = if seed < 3 { run } else { run.clients() }.run().unwrap();
-        let (hash, events) = (report.trace_hash, report.events);
+        let hash = report.trace_hash;
+        let events = report.events;
         let mut results = DefaultHasher::new();
         report.history.hash(&mut results);
         (report.watchers, report.watch_events).hash(&mut results);
@@ -158,7 +159,8 @@ fn print_traces() {
 fn a_process_has_one_pending_call() {
     for seed in 0..5 {
         let report = Run::new(Seed::new(seed)).calls(300).history().run().unwrap();
-        let (mut pending, mut last) = (BTreeMap::new(), 0_u64);
+        let mut pending = BTreeMap::new();
+        let mut last = 0_u64;
         for (index, line) in report.history.lines().enumerate() {
             let field = |name: &str| {
                 let rest = line.split_once(name).unwrap().1;
@@ -168,7 +170,8 @@ fn a_process_has_one_pending_call() {
             let time = field(":time ").parse().unwrap();
             assert!(last <= time, "seed {seed}: {line}");
             last = time;
-            let (process, kind) = (field(":process "), field(":type :"));
+            let process = field(":process ");
+            let kind = field(":type :");
             let is_allowed = match kind.as_str() {
                 "invoke" => pending.insert(process, ()).is_none(),
                 "info" => pending.contains_key(&process),

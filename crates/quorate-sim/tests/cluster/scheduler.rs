@@ -125,7 +125,8 @@ fn simulate(seed: u64, claim: ClaimStrategy) -> std::result::Result<(), Failure>
 
     let ran = SchedulersByJob::default();
     for name in cluster.names() {
-        let (store, clock) = (cluster.store(&name).unwrap(), cluster.clock());
+        let store = cluster.store(&name).unwrap();
+        let clock = cluster.clock();
         let scheduler = Scheduler { name, store, clock, ran_by: Arc::clone(&ran), claim };
         cluster.spawn(scheduler.work());
     }

@@ -25,7 +25,8 @@ pub(crate) fn supersede_host(round: &mut FleetRound) {
     round.begin();
     round.cluster.kill(&[copy]);
     let machine = &mut round.cluster.machines[host];
-    (machine.is_stray, machine.needs_new_id) = (false, true);
+    machine.is_stray = false;
+    machine.needs_new_id = true;
     round.finish("the host returns, the copy goes", "-");
     round.replace_healed(host);
 }
@@ -42,7 +43,8 @@ pub(crate) fn start_copies(round: &mut FleetRound) {
     for &copy in &copies {
         let [address] = round.choose_free_addresses();
         let machine = &mut round.cluster.machines[copy];
-        (machine.address, machine.is_stray) = (address, true);
+        machine.address = address;
+        machine.is_stray = true;
         round.cluster.restart(&[copy]);
     }
     copies.iter().for_each(|copy| wait_for_refusal(&mut round.cluster, *copy));
@@ -59,14 +61,16 @@ pub(crate) fn start_copies(round: &mut FleetRound) {
 
 /// Suspends a replica, and returns a stopped machine with a copy of its disk.
 fn suspend_and_copy(round: &mut FleetRound, member: usize) -> usize {
-    let ([address], cluster) = (round.choose_free_addresses(), &mut round.cluster);
+    let [address] = round.choose_free_addresses();
+    let cluster = &mut round.cluster;
     cluster.signal(member, ProcessSignal::Suspend);
     // The signal takes effect when a running write has ended.
     cluster.run_for(Duration::from_millis(50));
     let copy = cluster.prepare(address);
     copy_dir(&cluster.data_dir(member), &cluster.data_dir(copy)).expect("cannot copy a disk");
     let [original, new] = cluster.machines.get_disjoint_mut([member, copy]).unwrap();
-    (new.member_name, new.id) = (original.name.clone(), original.id.clone());
+    new.member_name = original.name.clone();
+    new.id = original.id.clone();
     new.needs_new_id = false;
     copy
 }
@@ -82,7 +86,8 @@ fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
     fs::read_dir(from)?.try_for_each(|entry| {
         let entry = entry?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() { copy_dir(&from, &to) } else { fs::copy(from, to).map(drop) }
     })
 }

@@ -158,7 +158,8 @@ fn restart(round: &mut FleetRound, member: usize) {
 /// Waits until the positions of the voters meet a condition.
 fn wait_for_votes(cluster: &mut FleetWorkload, holds: impl Fn(&[usize]) -> bool) {
     cluster.retry(|cluster| {
-        let (mut voters, list) = (cluster.running(), cluster.list_members(cluster.running()[0]));
+        let mut voters = cluster.running();
+        let list = cluster.list_members(cluster.running()[0]);
         voters.retain(|member| {
             list.iter().any(|it| it.is_voter() && it.name == cluster.machines[*member].name)
         });

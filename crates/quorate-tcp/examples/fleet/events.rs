@@ -143,7 +143,8 @@ impl FleetRound {
         let (victims, hits) = self.begin_with_victims::<MEMBERS>();
         let mut steps = Vec::new();
         for victim in victims {
-            let (began, [address]) = (Instant::now(), self.choose_free_addresses());
+            let began = Instant::now();
+            let [address] = self.choose_free_addresses();
             self.cluster.stop(&[victim]);
             self.cluster.delete_disk(victim);
             self.cluster.machines[victim].address = address;
@@ -169,7 +170,8 @@ impl FleetRound {
     pub(crate) fn begin_with_victims<const COUNT: usize>(
         &mut self,
     ) -> ([usize; COUNT], &'static str) {
-        let (leader, mut victims) = (self.cluster.find_leader(), self.cluster.running());
+        let leader = self.cluster.find_leader();
+        let mut victims = self.cluster.running();
         victims.retain(|it| *it != leader);
         self.rng.shuffle(&mut victims);
         // The leader is a victim in half of the events.
@@ -185,8 +187,10 @@ impl FleetRound {
     /// Waits for full health, checks all writes on one replica, and prints a row of the table.
     pub(crate) fn finish(&mut self, event: &str, hits: &str) {
         self.cluster.wait_for_health();
-        let (time, pause) = (self.began.0.elapsed(), self.cluster.longest_pause);
-        let (seconds, pause_ms) = (time.as_secs_f64(), pause.as_millis());
+        let time = self.began.0.elapsed();
+        let pause = self.cluster.longest_pause;
+        let seconds = time.as_secs_f64();
+        let pause_ms = pause.as_millis();
         let terms = self.cluster.find_term() - self.began.1;
         let member = self.rng.choice(self.cluster.running()).expect("replicas are running");
         let checked = self.cluster.check_everything_at(member);

@@ -132,7 +132,8 @@ fn parse(line: &str) -> (usize, FoundKey) {
         let (key, rest) = line.trim_start().strip_prefix("w/")?.split_once('=')?;
         let (value, rest) = rest.split_once(" (revision ")?;
         let (revision, version) = rest.strip_suffix(')')?.split_once(", version ")?;
-        let (revision, version) = (revision.parse().ok()?, version.parse().ok()?);
+        let revision = revision.parse().ok()?;
+        let version = version.parse().ok()?;
         Some((key.parse().ok()?, FoundKey { version, revision, value: value.to_owned() }))
     };
     parts().unwrap_or_else(|| panic!("invalid line: {line:?}"))
@@ -147,7 +148,8 @@ fn wrong_data_is_detected() {
         ledger.record_response(write, answer);
     }
     let line = |write: usize, version: u64, revision: u64| {
-        let (key, value) = (key(write), ledger.value(write));
+        let key = key(write);
+        let value = ledger.value(write);
         format!("  {key}={value} (revision {revision}, version {version})")
     };
     let fails = |lines: &[String]| {

@@ -153,7 +153,8 @@ fn run_round(options: &FleetOptions, number: u64) {
     let seed = options.seed.wrapping_add(number);
     println!("round {} of {}, --seed {seed}\n{TABLE_HEAD}", number + 1, options.rounds);
     let is_selected = |name: &str| options.events.iter().any(|event| event == name);
-    let (mut rng, mut events) = (Rng::with_seed(seed), EVENTS);
+    let mut rng = Rng::with_seed(seed);
+    let mut events = EVENTS;
     rng.shuffle(&mut events);
 
     let binary = env::current_exe().expect("the path of this program is unknown");

@@ -47,9 +47,11 @@ impl FleetWorkload {
                     (&it.name, &it.address) == (&machine.member_name, &machine.address)
                 };
                 let PrintedMember { name, id, .. } = list.iter().find(is_own).unwrap().clone();
-                let (is_new, old) = (machine.id.as_ref() != Some(&id), &machine.id);
+                let is_new = machine.id.as_ref() != Some(&id);
+                let old = &machine.id;
                 assert_eq!(is_new, machine.needs_new_id, "{name} has the id {id}, after {old:?}");
-                (machine.id, machine.needs_new_id) = (Some(id), false);
+                machine.id = Some(id);
+                machine.needs_new_id = false;
             }
         }
     }

@@ -29,7 +29,8 @@ impl OperatorPorts {
         dir: &Path,
     ) -> Option<JoinHandle<anyhow::Result<()>>> {
         let (name, file) = command.split_once(' ').unzip();
-        let (name, file) = (name.unwrap_or(command).to_owned(), file.map(|it| dir.join(it)));
+        let name = name.unwrap_or(command).to_owned();
+        let file = file.map(|it| dir.join(it));
         let tls = ["ready", "found", "backup"].contains(&&*name).then(|| tls.clone())?;
         Some(thread::spawn(move || {
             if name == "ready" {
@@ -46,7 +47,8 @@ impl OperatorPorts {
     }
 
     fn probe(self) -> anyhow::Result<()> {
-        let (mut socket, mut response) = (TcpStream::connect(self.probes)?, String::new());
+        let mut socket = TcpStream::connect(self.probes)?;
+        let mut response = String::new();
         socket.write_all(b"GET /ready HTTP/1.0\r\n\r\n")?;
         socket.read_to_string(&mut response)?;
         anyhow::ensure!(response.contains(" 200 "), "{response}");

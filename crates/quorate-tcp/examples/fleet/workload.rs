@@ -116,7 +116,8 @@ struct RunningReplica {
 impl FleetWorkload {
     /// Creates a cluster without replicas.
     pub(crate) fn new(options: WorkloadOptions) -> Self {
-        let (authority, operators) = (TestAuthority::new(), TestAuthority::new());
+        let authority = TestAuthority::new();
+        let operators = TestAuthority::new();
         operators.issue("operator", 2090);
         fs::copy(operators.dir().join("ca.pem"), authority.dir().join("operators.pem")).unwrap();
         Self {
@@ -319,7 +320,8 @@ impl FleetWorkload {
                 cluster.machines[member].running.as_ref().is_some_and(|it| it.is_open)
             });
             let Machine { name, running, .. } = &self.machines[member];
-            let (ports, dir) = (running.as_ref().and_then(|it| it.ports), self.processes.dir(name));
+            let ports = running.as_ref().and_then(|it| it.ports);
+            let dir = self.processes.dir(name);
             match ports.and_then(|ports| ports.start(command, &self.operator.0, &dir)) {
                 Some(request) => drop(requests.insert((member, command.to_owned()), request)),
                 None => self.processes.process(name).send_line(command),

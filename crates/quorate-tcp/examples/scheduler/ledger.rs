@@ -221,7 +221,8 @@ mod tests {
     }
 
     fn valid_round() -> (WorkLedger, FinalData) {
-        let (now, at) = (Instant::now(), |revision| ReportedOutcome::Committed { revision });
+        let now = Instant::now();
+        let at = |revision| ReportedOutcome::Committed { revision };
         let job = |chore, outcome| AddedJob { chore, not_before: now, outcome };
         let added = [
             ("flaky", job(Some(Chore::Flaky), at(2))),

@@ -116,14 +116,17 @@ fn run_round(options: &SchedulerOptions, number: u64) {
     let seed = options.seed.wrapping_add(number);
     println!("round {} of {}, --seed {seed}", number + 1, options.rounds);
     println!("{:<16}{:>10}{:>8}{:>12}", "event", "recovery", "jobs", "new owners");
-    let (mut rng, mut events) = (Rng::with_seed(seed), EVENTS);
+    let mut rng = Rng::with_seed(seed);
+    let mut events = EVENTS;
     rng.shuffle(&mut events);
     let mut round = SchedulerRound::start(options.election_timeout, rng);
     for (name, event) in events {
-        let (jobs, owners) = (round.ledger.watched.len(), round.owners.len());
+        let jobs = round.ledger.watched.len();
+        let owners = round.owners.len();
         let recovery = event(&mut round).as_secs_f64();
         round.wait_for_replicas();
-        let (jobs, owners) = (round.ledger.watched.len() - jobs, round.owners.len() - owners);
+        let jobs = round.ledger.watched.len() - jobs;
+        let owners = round.owners.len() - owners;
         println!("{name:<16}{recovery:>8.1} s{jobs:>8}{owners:>12}");
     }
     println!("{}\n", round.end());

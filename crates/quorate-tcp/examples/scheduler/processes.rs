@@ -13,8 +13,8 @@ use crate::service;
 
 /// Returns what the client with this name may do.
 fn access(client: &str) -> Option<Access> {
-    let (jobs, [results, log]) =
-        (Access::none().queue("jobs"), ["results/", "log/"].map(KeyRange::prefix));
+    let jobs = Access::none().queue("jobs");
+    let [results, log] = ["results/", "log/"].map(KeyRange::prefix);
     match client {
         "worker" => Some(jobs.shards("users").write(results).write(log)),
         "producer" => Some(jobs.schedules().read(results).read(log)),

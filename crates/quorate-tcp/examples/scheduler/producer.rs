@@ -49,7 +49,8 @@ impl JobProducer {
 
 /// Enqueues a job. Without a chore, no worker can decode it.
 pub(crate) fn add_job(store: &Store, id: &str, chore: Option<Chore>, delay: Duration) -> AddedJob {
-    let (jobs, not_before) = (jobs(store), Instant::now() + delay);
+    let jobs = jobs(store);
+    let not_before = Instant::now() + delay;
     let job = chore.map_or_else(|| jobs.untyped().enqueue("no chore"), |it| jobs.enqueue(&it));
     let added = job.id(id).delay(delay).wait().map(|it| it.header);
     AddedJob { chore, not_before, outcome: ReportedOutcome::of(&added) }

@@ -189,7 +189,8 @@ impl SchedulerRound {
     }
 
     fn add_fatal_job(&mut self) -> Duration {
-        let (store, begun) = (self.store(), Instant::now());
+        let store = self.store();
+        let begun = Instant::now();
         let job = add_job(&store, "fatal", Some(Chore::Fatal), Duration::ZERO);
         self.ledger.added.insert("fatal".to_owned(), job);
         let state = || jobs(&store).info("fatal").wait().ok().flatten().map(|job| job.state);
@@ -200,8 +201,10 @@ impl SchedulerRound {
 
     /// Waits until all workers except `absent` write to all shards, and more jobs are done.
     fn recover(&mut self, absent: Option<usize>) -> Duration {
-        let (begun, jobs) = (Instant::now(), self.ledger.watched.len() + RECOVERY_JOBS);
-        (self.event_at, self.writers) = (begun, BTreeMap::new());
+        let begun = Instant::now();
+        let jobs = self.ledger.watched.len() + RECOVERY_JOBS;
+        self.event_at = begun;
+        self.writers = BTreeMap::new();
         let running: BTreeSet<_> = WORKERS.filter(|slot| Some(*slot) != absent).collect();
         self.run_until("all shards and workers", |round| {
             round.writers.len() == SHARDS
@@ -248,8 +251,8 @@ impl SchedulerRound {
     fn handle_line(&mut self, slot: usize, is_recent: bool, line: &str) {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["write", key, token, outcome] => {
-                let (token, outcome) =
-                    (token.parse().expect("invalid token"), ReportedOutcome::parse(outcome));
+                let token = token.parse().expect("invalid token");
+                let outcome = ReportedOutcome::parse(outcome);
                 let earlier = self.ledger.reports.insert((key.to_owned(), token), outcome);
                 assert_eq!(earlier, None, "two workers have the same token: {line}");
                 if let (Some(shard), ReportedOutcome::Committed { .. }) = (shard_of(key), outcome) {
@@ -268,7 +271,8 @@ impl SchedulerRound {
         let mut command = Command::new(env::current_exe().expect("the program is unknown"));
         let dirs = self.authorities.each_ref().map(TestAuthority::dir);
         if REPLICAS.contains(&slot) {
-            let (seeds, election_ms) = (&self.seeds, self.election_timeout);
+            let seeds = &self.seeds;
+            let election_ms = self.election_timeout;
             command.args(["replica", &name_of(slot), &seeds[slot], &self.client_addresses[slot]]);
             command.arg(seeds.join(",")).args(dirs).arg(election_ms.as_millis().to_string());
         } else {
@@ -297,7 +301,8 @@ fn read_final_data(store: &Store) -> quorate::Result<FinalData> {
         kvs.sort_by_key(quorate::KeyValue::mod_revision);
         Ok(kvs.iter().map(StoredWrite::parse).collect())
     };
-    let (queue, mut dead) = (jobs(store), BTreeMap::new());
+    let queue = jobs(store);
+    let mut dead = BTreeMap::new();
     let mut page = queue.list(JobState::Dead).wait()?;
     while let Some(last) = page.last() {
         dead.extend(page.iter().map(|job| (job.id.clone(), job.failures)));

@@ -37,7 +37,8 @@ pub(crate) async fn run_replica(store: Store, shutdown: impl Future) -> Result<(
 
 /// Runs ten jobs at a time, and the work of a fair share of the shards.
 pub(crate) async fn run_worker(store: Store, name: &str, shutdown: impl Future) -> Result<()> {
-    let (shutdown, ttl) = (shutdown.map(drop).shared(), 3 * SECOND);
+    let shutdown = shutdown.map(drop).shared();
+    let ttl = 3 * SECOND;
     let worker = jobs(&store).work(run_job).concurrency(10).time_limit(2 * SECOND);
     let worker = worker.max_attempts(ATTEMPTS).backoff(SECOND / 2, 10 * SECOND);
     // A spawned task outlives the loss of its shard, but it cannot write after that.

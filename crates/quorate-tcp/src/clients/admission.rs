@@ -60,8 +60,8 @@ impl ClientAdmission {
         let mut table = self.table.lock();
         // With the handshakes, this leaves a quarter for the log, the members and the application.
         let limit = table.max_connections.min(self.open_files / 2);
-        let (free, own) =
-            (limit.saturating_sub(table.count), table.names.get(name).map_or(0, |it| it.0));
+        let free = limit.saturating_sub(table.count);
+        let own = table.names.get(name).map_or(0, |it| it.0);
         if free == 0 || own > (free - 1).saturating_mul(CONNECTIONS_PER_FREE) {
             let whose = if free == 0 { "clients".to_owned() } else { format!("{name:?}") };
             let remedy =

@@ -104,7 +104,8 @@ pub fn administer(
     tls: Option<&Tls>,
 ) -> quorate::Result<Vec<(SocketAddr, Admin)>> {
     let all = TcpConnector::new(endpoints, tls.cloned())?;
-    let (mut nodes, mut failures) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut failures = Vec::new();
     for endpoint in all.dialer.resolvers.iter().map(|resolver| resolver.host()) {
         let host = parts(endpoint).next().map_or("", AddressPart::host);
         match endpoint.to_socket_addrs() {
@@ -118,7 +119,8 @@ pub fn administer(
     nodes.sort_unstable();
     nodes.dedup_by_key(|(address, _)| *address);
     let admin = |(address, host)| {
-        let (fixed, runtime) = (Some((address, host)), all.dialer.runtime.clone());
+        let fixed = Some((address, host));
+        let runtime = all.dialer.runtime.clone();
         let dialer = ClientDialer { resolvers: Vec::new(), fixed, tls: tls.cloned(), runtime };
         (address, Admin::new(TcpConnector { _certificates: None, dialer: Arc::new(dialer) }))
     };
@@ -263,7 +265,8 @@ impl ClientDialer {
         let (address, host) = self.choose_address(position).await?;
         let socket = connect_socket(address).await?;
         let Some(Tls(tls)) = &self.tls else { return Ok((address, Box::new(socket), None)) };
-        let (target, handshake) = (SocketTarget::Tcp(address), tls.connect_to_any(host, socket));
+        let target = SocketTarget::Tcp(address);
+        let handshake = tls.connect_to_any(host, socket);
         let (stream, certificate) = run_step("TLS handshake with", &target, handshake).await?;
         Ok((address, Box::new(stream), certificate))
     }

@@ -36,8 +36,10 @@ pub(super) struct HandshakeTurn<'a> {
 
 impl HandshakeTurn<'_> {
     pub(super) async fn run<T>(self, handshake: impl Future<Output = T>) -> T {
-        let (threads, mut turn) = (self.threads, Some(self.permit));
-        let (mut handshake, mut thread) = (pin!(handshake), pin!(threads.acquire()));
+        let threads = self.threads;
+        let mut turn = Some(self.permit);
+        let mut handshake = pin!(handshake);
+        let mut thread = pin!(threads.acquire());
         poll_fn(|context| {
             let _permits = (ready!(thread.as_mut().poll(context)), turn.take());
             thread.set(threads.acquire());
@@ -59,7 +61,8 @@ mod tests {
 
     #[test]
     fn a_handshake_that_has_begun_overtakes_the_queue_and_a_stalled_one_holds_nothing() {
-        let (queue, order) = (HandshakeQueue::new(1), RefCell::new(Vec::new()));
+        let queue = HandshakeQueue::new(1);
+        let order = RefCell::new(Vec::new());
         let run = async |name, input: Option<oneshot::Receiver<()>>| {
             let handshake = async {
                 if let Some(input) = input {

@@ -97,7 +97,8 @@ impl ClientPort {
                 }
                 Err(error) => {
                     if !was_failing {
-                        let (cluster, member) = (self.cluster(), &*self.member);
+                        let cluster = self.cluster();
+                        let member = &*self.member;
                         log_event(|| {
                             tracing::warn!(%cluster, member, %error, "cannot accept connections");
                         });
@@ -192,7 +193,8 @@ impl ClientPort {
     fn reject(&self, remote: SocketAddr, reason: &str) {
         self.rejected.fetch_add(1, Ordering::Relaxed);
         if self.logged_rejections.allows_event(&format!("{} {reason}", remote.ip())) {
-            let (cluster, member) = (self.cluster(), &*self.member);
+            let cluster = self.cluster();
+            let member = &*self.member;
             log_event(|| tracing::warn!(%cluster, member, %remote, %reason, "rejected a client"));
         }
     }

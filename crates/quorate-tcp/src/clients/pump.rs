@@ -139,7 +139,8 @@ impl LinkPump<'_> {
         }
         if !self.is_flushed {
             if self.poll_write(context)?.is_ready() {
-                (has_moved, self.has_written) = (true, true);
+                has_moved = true;
+                self.has_written = true;
             } else if self.link.poll_closed(context).is_ready() {
                 return Poll::Ready(Ok(Some(PumpEnd::Abandoned)));
             }

@@ -81,7 +81,8 @@ pub fn serve_on(
     };
     let public = bind(probes_address).map_err(|error| explain("probes", error))?;
     let private = bind(page_address).map_err(|error| explain("page", error))?;
-    let (probes_address, page_address) = (public.local_addr()?, private.local_addr()?);
+    let probes_address = public.local_addr()?;
+    let page_address = private.local_addr()?;
     let mut page = overview(node).route("/", get(async || Redirect::temporary("overview")));
     if page_address.ip().is_loopback() {
         page = page.layer(from_fn(check_host));

@@ -10,7 +10,8 @@ use super::*;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn fetch_as(address: SocketAddr, host: &str, path: &str) -> String {
-    let (mut socket, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+    let mut socket = TcpStream::connect(address).unwrap();
+    let mut response = String::new();
     socket.write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()).unwrap();
     socket.read_to_string(&mut response).unwrap();
     response
@@ -49,7 +50,8 @@ fn a_node_is_live_and_has_a_page_before_it_is_ready() {
 fn the_overview_has_no_values_and_only_its_own_port_serves_it() {
     let (_dir, node, http) = open();
     node.found().wait().unwrap();
-    let (store, jobs) = (node.store(), node.store().queue("mail"));
+    let store = node.store();
+    let jobs = node.store().queue("mail");
     let session = store.session(TIMEOUT).wait().unwrap();
     let _leader = store.election("cron").campaign(&session, "SECRET").wait().unwrap();
     jobs.enqueue("SECRET").wait().unwrap();

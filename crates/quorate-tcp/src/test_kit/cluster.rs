@@ -51,7 +51,8 @@ pub struct ProcessOutput {
 impl ProcessCluster {
     /// Creates a cluster without members, in a temporary directory.
     pub fn new() -> Self {
-        let ((sender, outputs), root) = (channel(), tempfile::tempdir().unwrap());
+        let (sender, outputs) = channel();
+        let root = tempfile::tempdir().unwrap();
         Self { members: BTreeMap::new(), process_count: 0, sender, outputs, root }
     }
 
@@ -76,10 +77,12 @@ impl ProcessCluster {
         self.kill(name);
         fs::create_dir_all(self.dir(name)).unwrap();
         self.process_count += 1;
-        let (process_number, sender) = (self.process_count, self.sender.clone());
+        let process_number = self.process_count;
+        let sender = self.sender.clone();
         let entry = self.entry(name);
         let mut process = TestProcess::start(name, entry.command.stdout(Stdio::piped()));
-        let (output, name) = (process.take_output(), name.to_owned());
+        let output = process.take_output();
+        let name = name.to_owned();
         // This thread ends with the process, which closes the pipe.
         thread::spawn(move || forward(output, &name, process_number, &sender));
         entry.process_number = process_number;
@@ -180,7 +183,8 @@ fn forward(output: ChildStdout, name: &str, process_number: u64, sender: &Sender
         let output = ProcessOutput { name: name.into(), process_number, at: Instant::now(), line };
         sender.send(output).is_ok()
     };
-    let (mut output, mut line) = (BufReader::new(output), String::new());
+    let mut output = BufReader::new(output);
+    let mut line = String::new();
     // Ignore an incomplete line: the process was killed while it printed.
     while output.read_line(&mut line).is_ok() && line.pop() == Some('\n') {
         if !send(Some(std::mem::take(&mut line))) {

@@ -98,7 +98,8 @@ impl TestProcess {
     /// Like [`wait_for`](Self::wait_for), but returns `None` if the process ends without the line.
     #[track_caller]
     pub fn wait_for_or_end(&mut self, text: &str) -> Option<String> {
-        let (deadline, mut searched) = (Instant::now() + TIMEOUT, 0);
+        let deadline = Instant::now() + TIMEOUT;
+        let mut searched = 0;
         loop {
             let mut lines = self.log.split_at(searched).1.lines();
             if let Some(line) = lines.find(|line| line.contains(text)) {
@@ -133,7 +134,8 @@ impl TestProcess {
     /// Waits for the exit code 0, and returns the log.
     #[track_caller]
     pub fn succeeds(self) -> String {
-        let (name, (code, log)) = (self.name.clone(), self.wait());
+        let name = self.name.clone();
+        let (code, log) = self.wait();
         assert_eq!(code, Some(0), "the exit code of {name}, whose log is:\n{log}");
         log
     }

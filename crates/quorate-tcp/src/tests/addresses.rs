@@ -28,7 +28,8 @@ fn sender(lookup: NameLookup, address: &str) -> TestMember {
 
 #[test]
 fn the_urgent_lane_serves_another_receiver_only_until_the_name_leads_to_the_member() {
-    let (right, wrong) = (receiver(2), receiver(3));
+    let right = receiver(2);
+    let wrong = receiver(3);
     let current = Arc::new(Mutex::new(wrong.address()));
     let resolved = Arc::clone(&current);
     let member = sender(Arc::new(move |_| Ok(vec![*resolved.lock()])), "m2.example:7000");
@@ -41,7 +42,8 @@ fn the_urgent_lane_serves_another_receiver_only_until_the_name_leads_to_the_memb
 
 #[test]
 fn all_addresses_are_tried_until_one_leads_to_the_member() {
-    let (right, wrong) = (receiver(2), receiver(3));
+    let right = receiver(2);
+    let wrong = receiver(3);
     let list =
         format!("http://no-port,{CLOSED_PORT},{},http://{}", wrong.address(), right.address());
     let member = sender(endpoint(NodeId::new(1)).lookup, &list);
@@ -72,14 +74,16 @@ fn failures_that_alternate_are_logged_once_each() {
 #[test]
 fn a_lookup_that_hangs_is_not_repeated_and_does_not_block_the_last_known_address() {
     let (listener, address) = listen();
-    let ((started, starts), (respond, responses)) = (channel(), channel());
+    let (started, starts) = channel();
+    let (respond, responses) = channel();
     let responses = Mutex::new(responses);
     let lookup = move |_: &str| {
         let _ = started.send(());
         responses.lock().recv().map_err(std::io::Error::other)
     };
     // The sender is dropped before the member, whose runtime waits for the lookup.
-    let (member, respond) = (sender(Arc::new(lookup), "m2.example:7000"), respond);
+    let member = sender(Arc::new(lookup), "m2.example:7000");
+    let respond = respond;
     member.wait_for_event(&["WARN cannot resolve a name", "m2.example:7000", "no response"]);
     respond.send(vec![address]).unwrap();
     (0..repetitions(6).max(4)).for_each(|_| drop(listener.accept().unwrap()));

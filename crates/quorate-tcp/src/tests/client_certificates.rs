@@ -14,7 +14,8 @@ use crate::{Tls, connect};
 fn each_port_rejects_the_certificates_of_the_other_one() {
     let member = ServingMember::start();
     let listener = member.serve_all();
-    let (port, worker) = ([member.member_address.clone()], member.client_tls("worker"));
+    let port = [member.member_address.clone()];
+    let worker = member.client_tls("worker");
     member.assert_rejected(port, worker, &["WARN rejected a connection", "CN=worker", "that key"]);
 
     // The file trusts only member `a`, so that the client does not notice its mistake.
@@ -45,8 +46,10 @@ fn a_client_cannot_pose_as_a_member() {
 
 #[test]
 fn overlapping_authorities_are_refused() {
-    let (root, other) = (TestAuthority::new(), TestAuthority::new());
-    let (first, second) = (root.intermediate(), root.intermediate());
+    let root = TestAuthority::new();
+    let other = TestAuthority::new();
+    let first = root.intermediate();
+    let second = root.intermediate();
     let combine = |members: &TestAuthority, clients: &TestAuthority| {
         tls(members, "a").for_clients(clients.dir().join("ca.pem"))
     };
@@ -62,9 +65,12 @@ fn overlapping_authorities_are_refused() {
 
 #[test]
 fn an_authority_of_clients_needs_a_known_issuer() {
-    let (root, other) = (TestAuthority::new(), TestAuthority::new());
-    let (child, foreign) = (root.intermediate(), other.intermediate());
-    let (grandchild, sibling) = (child.intermediate(), child.intermediate());
+    let root = TestAuthority::new();
+    let other = TestAuthority::new();
+    let child = root.intermediate();
+    let foreign = other.intermediate();
+    let grandchild = child.intermediate();
+    let sibling = child.intermediate();
     let great_grandchild = grandchild.intermediate();
     root.issue("a", 2090);
     let path = |name: &str| root.dir().join(name);
@@ -120,7 +126,8 @@ fn neither_file_of_authorities_can_adopt_the_other_one_later() {
 
 #[test]
 fn the_name_is_the_common_name_or_else_the_first_alternative_name() {
-    let (member, (sender, names)) = (ServingMember::start(), channel());
+    let member = ServingMember::start();
+    let (sender, names) = channel();
     let listener = member.serve(member.port_tls(), move |name| {
         sender.send(name.to_owned()).unwrap();
         None
@@ -154,7 +161,8 @@ fn a_revoked_certificate_loses_its_open_connection() {
 
 #[test]
 fn a_client_loses_its_open_connection_with_its_authority() {
-    let (member, next) = (ServingMember::start(), TestAuthority::new());
+    let member = ServingMember::start();
+    let next = TestAuthority::new();
     let listener = member.serve_all();
     let _store = member.connect(&listener, "worker").unwrap();
     assert_eq!(listener.connections(), 1);

@@ -39,8 +39,10 @@ impl ServingMember {
     }
 
     fn start_with(change: fn(Config) -> Config) -> Self {
-        let (members, clients) = (TestAuthority::new(), TestAuthority::new());
-        let (dir, tls) = (tempfile::tempdir().unwrap(), tls(&members, "a"));
+        let members = TestAuthority::new();
+        let clients = TestAuthority::new();
+        let dir = tempfile::tempdir().unwrap();
+        let tls = tls(&members, "a");
         let (events, log) = channel();
         let runtime = runtime_with_log(events);
         let bind = || TcpTransport::bind("127.0.0.1:0", tls.clone()).unwrap();
@@ -112,7 +114,8 @@ pub(super) fn wait_until(mut is_reached: impl FnMut() -> bool) {
 #[test]
 fn a_closed_connection_ends_the_sessions_that_end_on_a_crash() {
     let member = ServingMember::start();
-    let (listener, runtime) = (member.serve_all(), runtime_with_log(channel().0));
+    let listener = member.serve_all();
+    let runtime = runtime_with_log(channel().0);
     let connect = || connect(seed(&listener), member.client_tls("worker")).timeout(TIMEOUT).wait();
     let store = with_runtime(runtime.handle(), connect).unwrap();
     let open = || store.session(Duration::from_secs(3_600));
@@ -154,7 +157,8 @@ fn a_client_works_while_the_runtime_of_the_application_is_blocked() {
     let listener = member.serve_all();
     let blocked =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let (blocked, (_end, ended)) = (blocked.unwrap(), channel::<()>());
+    let blocked = blocked.unwrap();
+    let (_end, ended) = channel::<()>();
     blocked.spawn(async move { ended.recv() });
     blocked.block_on(async {
         let store = connect(seed(&listener), member.client_tls("worker")).await.unwrap();
@@ -202,7 +206,8 @@ fn a_client_continues_at_the_next_address_with_its_session_and_its_watcher() {
 
 #[test]
 fn a_closed_connection_returns_with_the_new_access() {
-    let (member, may_write) = (ServingMember::start(), Arc::new(AtomicBool::new(true)));
+    let member = ServingMember::start();
+    let may_write = Arc::new(AtomicBool::new(true));
     let flag = Arc::clone(&may_write);
     let listener = member.serve(member.port_tls(), move |_| {
         let read = Access::none().read(KeyRange::key("key"));
@@ -347,7 +352,8 @@ fn the_metrics_count_connected_and_rejected_clients() {
     let _store = member.connect(&listener, "worker").unwrap();
     let recorder = crate::metrics_publisher::recorder::TextRecorder::default();
     let _installed = metrics::set_default_local_recorder(&recorder);
-    let (cluster, port) = (member.node.status().cluster, listener.local_addr().port());
+    let cluster = member.node.status().cluster;
+    let port = listener.local_addr().port();
     let is_published = |name: &str, value| {
         let labels = format!(r#"cluster="{cluster}",member="a",port="{port}""#);
         recorder.render().contains(&format!("quorate_tcp_{name}{{{labels}}} {value}\n"))

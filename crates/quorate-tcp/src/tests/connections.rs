@@ -36,7 +36,8 @@ pub(super) fn listen() -> (TcpListener, SocketAddr) {
 
 #[test]
 fn an_urgent_envelope_does_not_wait_for_large_ones() {
-    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (listener, address) = listen();
     member.set_peers(&[(2, address)]);
     let [mut urgent, mut bulk] = accept_both(&listener);
     // This is more than the buffers of the system contain, and the other side reads nothing.
@@ -53,7 +54,8 @@ fn an_urgent_envelope_does_not_wait_for_large_ones() {
 /// LIN-16
 #[test]
 fn only_a_refusal_after_a_connection_shows_that_a_member_is_gone() {
-    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (listener, address) = listen();
     member.set_peers(&[(2, address.to_string()), (3, super::CLOSED_PORT.to_owned())]);
     drop(accept_both(&listener));
     let [mut urgent, bulk] = accept_both(&listener);
@@ -69,8 +71,8 @@ fn only_a_refusal_after_a_connection_shows_that_a_member_is_gone() {
 /// LIN-16. The listener is like a proxy that only the connections to the other member pass.
 #[test]
 fn a_member_whose_own_connection_is_open_is_not_gone() {
-    let ([member, other], (listener, address)) =
-        ([1, 2].map(|id| TestMember::start(id, None)), listen());
+    let [member, other] = [1, 2].map(|id| TestMember::start(id, None));
+    let (listener, address) = listen();
     member.set_peers(&[(2, address)]);
     other.set_peers(&[(1, member.address())]);
     other.send_until_received(1, Lane::Urgent, &member, b"before");
@@ -87,7 +89,8 @@ fn a_member_whose_own_connection_is_open_is_not_gone() {
 
 #[test]
 fn a_member_responds_to_each_ping_once() {
-    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (listener, address) = listen();
     member.set_peers(&[(2, address)]);
     for (lane, mut connection) in [Lane::Urgent, Lane::Bulk].into_iter().zip(accept_both(&listener))
     {
@@ -101,7 +104,8 @@ fn a_member_responds_to_each_ping_once() {
 
 #[test]
 fn a_member_connects_again_after_each_loss() {
-    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (listener, address) = listen();
     member.set_peers(&[(2, address)]);
     for _ in 0..5 {
         let connections = accept_both(&listener);
@@ -144,7 +148,8 @@ fn a_lost_member_is_logged_once() {
 
 #[test]
 fn a_changed_address_closes_the_old_connections() {
-    let (member, (old_listener, old_address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (old_listener, old_address) = listen();
     member.set_peers(&[(2, old_address)]);
     let mut old = accept_both(&old_listener);
     let (new_listener, new_address) = listen();

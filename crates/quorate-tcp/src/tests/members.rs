@@ -21,7 +21,8 @@ const NO_PEERS: &[(u64, SocketAddr)] = &[];
 
 /// Connects to `member` and sends a hello.
 fn introduce(member: &TestMember, from: u64, to: u64) -> Stranger {
-    let (from, to) = (NodeId::new(from), NodeId::new(to));
+    let from = NodeId::new(from);
+    let to = NodeId::new(to);
     let mut connection = Stranger::connect(member);
     connection.send_frame(&Hello { cluster: CLUSTER, from, to, lane: Lane::Bulk }.encode());
     connection
@@ -66,7 +67,8 @@ fn reply_at(member: &TestMember, address: SocketAddr) -> NodeReaction {
 
 #[test]
 fn an_unlisted_node_needs_a_certificate_of_the_authority() {
-    let (authority, foreign) = (TestAuthority::new(), TestAuthority::new());
+    let authority = TestAuthority::new();
+    let foreign = TestAuthority::new();
     let member = TestMember::start(1, Some(tls(&authority, "m1")));
     member.set_peers(NO_PEERS);
     let new = TestMember::start(2, Some(tls(&authority, "m2")));
@@ -93,7 +95,8 @@ fn an_unlisted_node_is_checked_when_its_id_enters_the_list() {
 
 #[test]
 fn no_envelope_of_an_unlisted_node_is_delivered_after_its_id_has_entered_the_list() {
-    let (member, (_listener, address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (_listener, address) = listen();
     member.set_peers(NO_PEERS);
     *member.node.on_deliver.lock() = Some(reply_at(&member, address));
     let mut connection = connect(&member, 2, 1);
@@ -119,9 +122,11 @@ fn the_connections_of_unlisted_nodes_are_limited() {
 
 #[test]
 fn a_member_that_has_left_is_disconnected_and_can_ask_why() {
-    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (listener, address) = listen();
     member.set_peers(&[(2, address)]);
-    let (outgoing, mut incoming) = (accept_both(&listener), connect(&member, 2, 1));
+    let outgoing = accept_both(&listener);
+    let mut incoming = connect(&member, 2, 1);
     member.set_peers(NO_PEERS);
     incoming.keep_alive_until_end();
     outgoing.into_iter().for_each(|(_, mut connection)| connection.keep_alive_until_end());
@@ -130,7 +135,8 @@ fn a_member_that_has_left_is_disconnected_and_can_ask_why() {
 
 #[test]
 fn a_new_id_replaces_all_connections() {
-    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (listener, address) = listen();
     member.set_peers(&[(2, address)]);
     let outgoing = accept_both(&listener).map(|(_, connection)| connection);
     let incoming = [connect(&member, 2, 1), connect(&member, 3, 1)];
@@ -144,7 +150,8 @@ fn a_new_id_replaces_all_connections() {
 
 #[test]
 fn a_new_cluster_replaces_all_connections() {
-    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (listener, address) = listen();
     member.set_peers(&[(2, address)]);
     let outgoing = accept_both(&listener).map(|(_, connection)| connection);
     let incoming = connect(&member, 3, 1);
@@ -174,7 +181,8 @@ fn a_node_that_searches_at_the_address_of_a_member_causes_no_warning() {
 
 #[test]
 fn the_node_can_change_the_members_and_reply_while_it_receives_from_a_moved_member() {
-    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (listener, address) = listen();
     member.set_peers(&[(2, CLOSED_PORT)]);
     *member.node.on_deliver.lock() = Some(reply_at(&member, address));
     assert_delivers(&member, &mut connect(&member, 2, 1), 2);
@@ -184,7 +192,8 @@ fn the_node_can_change_the_members_and_reply_while_it_receives_from_a_moved_memb
 
 #[test]
 fn the_node_can_replace_the_link_whose_task_reports_a_loss() {
-    let (member, (listener, address)) = (TestMember::start(1, None), listen());
+    let member = TestMember::start(1, None);
+    let (listener, address) = listen();
     *member.node.on_unreachable.lock() = Some(reply_at(&member, address));
     member.set_peers(&[(2, CLOSED_PORT)]);
     assert_eq!(member.unreachable.recv_timeout(TIMEOUT), Ok(NodeId::new(2)));
@@ -194,9 +203,12 @@ fn the_node_can_replace_the_link_whose_task_reports_a_loss() {
 
 #[test]
 fn the_node_can_replace_a_link_whose_task_is_sending_on_another_thread() {
-    let (member, (listener, address)) = (TestMember::start(1, None), listen());
-    let ((entered, has_entered), transport) = (channel(), Arc::downgrade(&member.transport));
-    let (reply, (resume, resumed)) = (reply_at(&member, address), channel());
+    let member = TestMember::start(1, None);
+    let (listener, address) = listen();
+    let (entered, has_entered) = channel();
+    let transport = Arc::downgrade(&member.transport);
+    let reply = reply_at(&member, address);
+    let (resume, resumed) = channel();
     *member.node.on_unreachable.lock() = Some(Box::new(move || {
         entered.send(()).unwrap();
         resumed.recv_timeout(TIMEOUT).unwrap();

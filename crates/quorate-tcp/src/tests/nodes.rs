@@ -44,7 +44,8 @@ fn search_hello() -> Vec<u8> {
 
 #[test]
 fn a_node_rejects_oversized_and_garbage_search_frames_and_continues() {
-    let (dir, transport) = (tempfile::tempdir().unwrap(), bind("127.0.0.1:0", None));
+    let dir = tempfile::tempdir().unwrap();
+    let transport = bind("127.0.0.1:0", None);
     let address = transport.local_addr().to_string();
     let config = config("a", dir.path(), &transport).found_if_all_empty(true);
     let node = Node::open(config, transport).wait().unwrap();
@@ -84,7 +85,8 @@ fn a_node_that_has_halted_closes_its_port_after_an_envelope_or_a_message_of_the_
     for is_search in [false, true] {
         let (node, address) = open(if is_search { "b" } else { "c" }, &[&seed]);
         node.store().put("key", "value").wait().unwrap();
-        let (cluster, id) = (node.status().cluster, node.id());
+        let cluster = node.status().cluster;
+        let id = node.id();
         founder.members().remove(id).wait().unwrap();
         assert!(node.halted().wait_timeout(TIMEOUT).unwrap().is_removed());
         let hello = Hello { cluster, from: NodeId::new(9), to: id, lane: Lane::Urgent };

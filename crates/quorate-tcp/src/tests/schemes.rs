@@ -29,7 +29,8 @@ fn start_mixed(id: u64, tls: Tls) -> (TestMember, [SocketAddr; 2]) {
 
 #[test]
 fn an_https_url_is_never_reached_in_plain_text() {
-    let (sender, receiver) = (TestMember::start(1, None), TestMember::start(2, None));
+    let sender = TestMember::start(1, None);
+    let receiver = TestMember::start(2, None);
     receiver.set_peers(&[(1, CLOSED_PORT)]);
     let url = format!("https://{}", receiver.address());
     sender.set_peers(&[(2, &url)]);
@@ -44,7 +45,8 @@ fn an_https_url_is_never_reached_in_plain_text() {
 
 #[test]
 fn only_a_mixed_transport_reaches_an_http_url_in_plain_text() {
-    let (authority, receiver) = (TestAuthority::new(), TestMember::start(2, None));
+    let authority = TestAuthority::new();
+    let receiver = TestMember::start(2, None);
     receiver.set_peers(&[(1, CLOSED_PORT)]);
     let peers = [(2, format!("http://{}", receiver.address()))];
     let strict = TestMember::start(1, Some(tls(&authority, "m1")));
@@ -62,7 +64,8 @@ fn a_plain_listener_serves_only_while_the_address_of_the_member_has_a_plain_url(
     let (member, [plain, secure]) = start_mixed(2, tls(&authority, "m2"));
     *member.node.address.lock() = format!("http://{plain},,https://{secure}");
     member.set_peers(&[(1, CLOSED_PORT)]);
-    let (from, to) = (NodeId::new(1), NodeId::new(2));
+    let from = NodeId::new(1);
+    let to = NodeId::new(2);
     let hello = Hello { cluster: CLUSTER, from, to, lane: Lane::Bulk }.encode();
     let connect = |address, first: &[u8]| {
         let mut stranger = Stranger::new(TcpStream::connect(address).unwrap());

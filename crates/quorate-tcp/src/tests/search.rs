@@ -121,7 +121,8 @@ fn the_nodes_at_an_address_are_counted_before_the_message_arrives() {
 
 #[test]
 fn a_list_of_addresses_is_rejected_only_if_none_of_them_works() {
-    let (authority, foreign) = (TestAuthority::new(), TestAuthority::new());
+    let authority = TestAuthority::new();
+    let foreign = TestAuthority::new();
     let sender = TestMember::start(1, Some(tls(&authority, "m1")));
     let right = TestMember::start(2, Some(tls(&authority, "m2")));
     let wrong = TestMember::start(3, Some(tls(&foreign, "m3")));
@@ -152,7 +153,8 @@ fn a_false_claim_is_reported_each_time_and_logged_once_on_each_side() {
 
 #[test]
 fn each_side_rejects_a_certificate_of_another_authority() {
-    let (authority, foreign) = (TestAuthority::new(), TestAuthority::new());
+    let authority = TestAuthority::new();
+    let foreign = TestAuthority::new();
     let member = TestMember::start(1, Some(tls(&authority, "m1")));
     // This node trusts the member, so only the member can reject a connection.
     std::fs::copy(authority.dir().join("ca.pem"), foreign.dir().join("ca.pem")).unwrap();
@@ -206,7 +208,8 @@ fn stalled_connections_of_the_search_and_of_members_do_not_displace_each_other()
         connection.send_frame(hello);
         connection
     };
-    let (to, lane) = (NodeId::new(1), Lane::Bulk);
+    let to = NodeId::new(1);
+    let lane = Lane::Bulk;
     let hello = |from| Hello { cluster: CLUSTER, from: NodeId::new(from), to, lane }.encode();
     let search = SearchHello { name: "m3".into(), address: CLOSED_PORT.into() }.encode();
     // This returns after the member has accepted all earlier connections.

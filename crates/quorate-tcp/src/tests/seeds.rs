@@ -61,7 +61,8 @@ impl SeededSite {
         let (events, log) = channel();
         let runtime = runtime_with_log(events);
         let inner = crate::with_runtime(runtime.handle(), || bind(address, Some(tls.clone())));
-        let (address, records) = (inner.local_addr(), Arc::clone(&self.records));
+        let address = inner.local_addr();
+        let records = Arc::clone(&self.records);
         records.lock().push(address);
         let lookup = Arc::new(move |_: &str| Ok(records.lock().clone()));
         let config = config(name, self.dir.path(), &inner);
@@ -107,7 +108,8 @@ struct TransportWithLookup {
 
 impl Transport for TransportWithLookup {
     fn start(&self, inbox: Inbox) {
-        let (tls, lookup) = (Some(self.tls.clone()), Arc::clone(&self.lookup));
+        let tls = Some(self.tls.clone());
+        let lookup = Arc::clone(&self.lookup);
         self.inner.start_endpoint(Endpoint { lookup, ..Endpoint::new(inbox, tls) });
     }
 
@@ -137,7 +139,8 @@ pub(super) fn wait_for_obstacle(node: &Node, text: &str) {
 /// MEM-37.
 #[test]
 fn replicas_join_through_a_name_with_many_addresses_of_which_one_is_dead() {
-    let (site, (_silent, silent)) = (SeededSite::new(), listen());
+    let site = SeededSite::new();
+    let (_silent, silent) = listen();
     site.records.lock().push(silent);
     let [a, _b, _c] = site.found();
     let d = site.start("d", "127.0.0.1:0");
@@ -158,7 +161,8 @@ fn a_replica_with_the_certificate_of_another_member_does_not_join() {
 /// MEM-37.
 #[test]
 fn a_replica_with_a_certificate_of_another_authority_does_not_join() {
-    let (site, foreign) = (SeededSite::new(), TestAuthority::new());
+    let site = SeededSite::new();
+    let foreign = TestAuthority::new();
     let [a, _b, _c] = site.found();
     site.assert_rejected(&a.node, tls(&foreign, "d"), "ca.pem has that key: add the authority");
 }
@@ -168,7 +172,8 @@ fn a_replica_with_a_certificate_of_another_authority_does_not_join() {
 fn a_replica_that_returns_without_its_disk_causes_no_rejection() {
     let site = SeededSite::new();
     let [a, b, c] = site.found();
-    let (old_id, address) = (c.node.id(), c.close());
+    let old_id = c.node.id();
+    let address = c.close();
     std::fs::remove_dir_all(site.dir.path().join("c")).unwrap();
     let c = site.start("c", &address);
     c.assert_serves();
@@ -189,8 +194,10 @@ fn two_members_swap_their_addresses() {
     // With the second certificate, only the hello shows that an address leads to the wrong member.
     for [b_tls, c_tls] in [["b", "c"], ["127.0.0.1"; 2]] {
         let [b_tls, c_tls] = [b_tls, c_tls].map(|name| tls(&site.authority, name));
-        let (for_c, for_b) = (b.close(), c.close());
-        (b, c) = (site.start_with("b", &for_b, b_tls), site.start_with("c", &for_c, c_tls));
+        let for_c = b.close();
+        let for_b = c.close();
+        b = site.start_with("b", &for_b, b_tls);
+        c = site.start_with("c", &for_c, c_tls);
         for (replica, name) in [(&b, "b"), (&c, "c")] {
             replica.assert_serves();
             let start = Instant::now();

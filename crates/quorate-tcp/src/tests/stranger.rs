@@ -79,7 +79,9 @@ fn start_members(authority: &TestAuthority, dir: &Path) -> ([Node; 2], [String; 
     let (hellos, recorded) = channel();
     let [(first, is_recording), (second, _)] = transports.map(|(name, inner)| {
         let config = config(name, dir, &inner).seeds(&addresses).voters(2).autopilot(false);
-        let (inbox, hellos, flag) = (Mutex::default(), hellos.clone(), Arc::default());
+        let inbox = Mutex::default();
+        let hellos = hellos.clone();
+        let flag = Arc::default();
         let transport =
             RecordingTransport { inner, inbox, is_recording: Arc::clone(&flag), hellos };
         (Node::open(config.found_if_all_empty(true), transport).wait().unwrap(), flag)
@@ -94,7 +96,8 @@ fn start_members(authority: &TestAuthority, dir: &Path) -> ([Node; 2], [String; 
 /// MEM-43.
 #[test]
 fn without_the_autopilot_a_valid_certificate_does_not_make_a_stranger_a_member() {
-    let (authority, dir) = (TestAuthority::new(), tempfile::tempdir().unwrap());
+    let authority = TestAuthority::new();
+    let dir = tempfile::tempdir().unwrap();
     let (members, addresses, _) = start_members(&authority, dir.path());
     let transport = bind("127.0.0.1:0", Some(tls(&authority, "m9")));
     let config = config("m9", dir.path(), &transport).seeds(&addresses);
@@ -106,12 +109,14 @@ fn without_the_autopilot_a_valid_certificate_does_not_make_a_stranger_a_member()
 /// MEM-34.
 #[test]
 fn no_verdict_of_a_stranger_with_a_valid_certificate_halts_a_member() {
-    let (authority, dir) = (TestAuthority::new(), tempfile::tempdir().unwrap());
+    let authority = TestAuthority::new();
+    let dir = tempfile::tempdir().unwrap();
     let ([victim, other], addresses, known) = start_members(&authority, dir.path());
     // Only a removed member receives a reply.
     let id = victim.members().invite("m9", "127.0.0.1:9").wait().unwrap();
     victim.members().remove(id).wait().unwrap();
-    let (status, tls) = (victim.status(), Some(tls(&authority, "m9")));
+    let status = victim.status();
+    let tls = Some(tls(&authority, "m9"));
     let name = "m9".to_owned();
     let stranger =
         TestMember::start_at("127.0.0.1:0", Endpoint { name: name.clone(), tls, ..endpoint(id) });

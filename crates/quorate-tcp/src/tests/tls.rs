@@ -96,9 +96,11 @@ fn invalid_files_do_not_replace_the_certificates() {
 
 #[test]
 fn a_removed_authority_ends_the_open_connections_in_both_directions() {
-    let (authority, next) = (TestAuthority::new(), TestAuthority::new());
+    let authority = TestAuthority::new();
+    let next = TestAuthority::new();
     let [certificate, key] = ["m1.pem", "m1.key"].map(|name| authority.dir().join(name));
-    let (trusted, next) = (next.dir().join("trusted.pem"), next.dir().join("ca.pem"));
+    let trusted = next.dir().join("trusted.pem");
+    let next = next.dir().join("ca.pem");
     std::fs::copy(authority.dir().join("ca.pem"), &trusted).unwrap();
     authority.issue("m1", 2090);
     let own = Tls::from_pem_files(&trusted, certificate, key).unwrap();

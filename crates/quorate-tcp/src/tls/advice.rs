@@ -103,7 +103,8 @@ pub(super) fn explain_wrong_name(certificate: &CertificateDer<'_>, expected: &[S
 /// Returns the text for a certificate that is in a revocation list.
 pub(super) fn explain_revocation(certificate: &CertificateDer<'_>, list: &Path) -> String {
     let subject = CertificateFields::parse(certificate).map(|it| it.0.subject().to_string());
-    let (subject, list) = (quote(&subject.unwrap_or_default()), list.display());
+    let subject = quote(&subject.unwrap_or_default());
+    let list = list.display();
     format!("the certificate {subject} is revoked by {list}: {CREATE_CERTIFICATE}")
 }
 

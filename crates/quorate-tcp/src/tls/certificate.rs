@@ -130,7 +130,8 @@ pub(super) fn is_signed_by(
     algorithms: &[&dyn SignatureVerificationAlgorithm],
 ) -> bool {
     let check = || {
-        let (certificate, key) = (Certificate::from_der(certificate).ok()?, public_key(issuer)?);
+        let certificate = Certificate::from_der(certificate).ok()?;
+        let key = public_key(issuer)?;
         let key = RawPublicKeyEntity::try_from(&key).ok()?;
         let message = certificate.tbs_certificate().to_der().ok()?;
         let signature = certificate.signature().as_bytes()?;

@@ -34,7 +34,8 @@ impl OwnCertificate {
         key: FileContent<'_>,
         provider: &CryptoProvider,
     ) -> Result<Self, String> {
-        let (path, key_path) = (certificate.0.display(), key.0.display());
+        let path = certificate.0.display();
+        let key_path = key.0.display();
         let chain = parse_certificates(certificate)?;
         let key = PrivateKeyDer::from_pem_slice(key.1).map_err(|error| match error {
             pem::Error::NoItemsFound => format!(
@@ -58,7 +59,8 @@ impl OwnCertificate {
                  both files"
             ));
         }
-        let (path, periods) = (certificate.0.to_owned(), periods_of(&chain));
+        let path = certificate.0.to_owned();
+        let periods = periods_of(&chain);
         Ok(Self { path, key: Arc::new(CertifiedKey::new(chain, key)), periods })
     }
 }
@@ -89,7 +91,8 @@ pub(super) struct CertificateRejection {
 impl TrustedCertificates {
     pub(super) fn parse(file: FileContent<'_>, provider: &CryptoProvider) -> Result<Self, String> {
         let certificates = parse_certificates(file)?;
-        let (mut authorities, mut issuers) = (Vec::new(), Vec::new());
+        let mut authorities = Vec::new();
+        let mut issuers = Vec::new();
         for certificate in &certificates {
             let fields = CertificateFields::parse(certificate).ok_or_else(|| unreadable(file.0))?;
             // rustls would let every certificate sign others, even one with CA:FALSE.
@@ -102,7 +105,8 @@ impl TrustedCertificates {
                 issuers.extend(fields.0.issuer().to_der().map(DistinguishedName::from));
             }
         }
-        let (path, periods) = (file.0.to_owned(), periods_of(&certificates));
+        let path = file.0.to_owned();
+        let periods = periods_of(&certificates);
         let algorithms = provider.signature_verification_algorithms.all;
         Ok(Self { path, periods, issuers, revoked: None, certificates, authorities, algorithms })
     }
@@ -153,7 +157,8 @@ impl TrustedCertificates {
             KeyPurpose::Client => KeyUsage::client_auth(),
             KeyPurpose::Server => KeyUsage::server_auth(),
         };
-        let (first, anchors) = (EndEntityCert::try_from(first)?, &self.authorities);
+        let first = EndEntityCert::try_from(first)?;
+        let anchors = &self.authorities;
         let algorithms = self.algorithms;
         first.verify_for_usage(algorithms, anchors, intermediates, time, usage, None, None)?;
         Ok(())
@@ -161,7 +166,8 @@ impl TrustedCertificates {
 
     /// Fails if `members` could accept a certificate that this file accepts for a client.
     pub(super) fn check_separate(&self, members: &Self) -> Result<(), String> {
-        let (path, members_path) = (self.path.display(), members.path.display());
+        let path = self.path.display();
+        let members_path = members.path.display();
         let covers = |a: &Self, b: &Self| b.certificates.iter().any(|it| a.covers(it));
         if covers(self, members) || covers(members, self) {
             return Err(format!(

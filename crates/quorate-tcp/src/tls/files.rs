@@ -119,7 +119,8 @@ impl CertificateFiles {
     /// Fails if the new authorities may overlap with the current ones of the other side.
     fn check_overlap(&self, new: &TrustedCertificates) -> Result<(), String> {
         let trusted_by = |files: &Weak<Self>| files.upgrade()?.current().trusted;
-        let (members, ports) = (self.members.lock().clone(), self.client_ports.lock().clone());
+        let members = self.members.lock().clone();
+        let ports = self.client_ports.lock().clone();
         trusted_by(&members).map_or(Ok(()), |members| new.check_separate(&members))?;
         ports.iter().filter_map(trusted_by).try_for_each(|clients| clients.check_separate(new))
     }
@@ -184,7 +185,8 @@ impl CertificateFiles {
             return Vec::new();
         }
         let _adoption = ADOPTION.lock();
-        let (mut new, mut errors) = (self.current(), Vec::new());
+        let mut new = self.current();
+        let mut errors = Vec::new();
         let is_new = last_read.as_ref().is_none_or(|last| last.authorities != contents.authorities);
         if let Some((path, content)) =
             options.authorities.as_ref().zip(contents.authorities.clone())
@@ -229,7 +231,8 @@ impl CertificateFiles {
                 Err(error) => errors.push(error),
             }
         }
-        (*self.current.lock(), *last_read) = (new, Some(contents));
+        *self.current.lock() = new;
+        *last_read = Some(contents);
         if is_unchanged { Vec::new() } else { errors }
     }
 
@@ -238,7 +241,8 @@ impl CertificateFiles {
         let _monitoring = self.monitoring.lock().await;
         let mut interval = interval(READ_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut previous, mut warnings) = (None, BTreeMap::new());
+        let mut previous = None;
+        let mut warnings = BTreeMap::new();
         loop {
             interval.tick().await;
             let Credentials { trusted, own, own_as_client } = self.reload().await;
@@ -284,7 +288,8 @@ fn report_expiry(
     }
     let due = due_warning(periods, now);
     if let Some((not_after, days)) = due.filter(|_| std::mem::replace(logged, due) != due) {
-        let (file, not_after) = (path.display(), date(not_after));
+        let file = path.display();
+        let not_after = date(not_after);
         log_event(|| {
             if days < 0 {
                 tracing::error!(%file, %not_after, "a certificate has expired: replace it");

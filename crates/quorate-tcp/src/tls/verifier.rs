@@ -49,16 +49,16 @@ impl HandshakeVerifier {
         let chain: Vec<_> = [first].into_iter().chain(intermediates).cloned().collect();
         trusted.verify(&chain, purpose, now).map_err(|rejection| self.reject(rejection))?;
         if let Some(allowed) = self.allowed_names.as_ref().filter(|it| !it.allows(first)) {
-            let (kind, text) =
-                (CertificateError::NotValidForName, explain_forbidden_name(first, allowed));
+            let kind = CertificateError::NotValidForName;
+            let text = explain_forbidden_name(first, allowed);
             return Err(self.reject(CertificateRejection { kind, text }));
         }
         if let Some(names) = &self.server_names
             && !names.iter().any(|name| contains_name(first, name))
         {
             let expected: Vec<_> = names.iter().map(|name| name.to_str().into_owned()).collect();
-            let (kind, text) =
-                (CertificateError::NotValidForName, explain_wrong_name(first, &expected));
+            let kind = CertificateError::NotValidForName;
+            let text = explain_wrong_name(first, &expected);
             return Err(self.reject(CertificateRejection { kind, text }));
         }
         self.verified_at.get_or_init(|| now);

@@ -67,7 +67,8 @@ proptest! {
         node.set_leads_alone(true);
         let store = if is_scoped { whole_store.scoped("t/") } else { whole_store.clone() };
         let key = |number: u8| vec![b'a' + number];
-        let (start, end) = (bounds.0.min(bounds.1), bounds.0.max(bounds.1) + 1);
+        let start = bounds.0.min(bounds.1);
+        let end = bounds.0.max(bounds.1) + 1;
         let range = KeyRange::from(key(start)..key(end));
         let cache = store.cache(range).wait().unwrap();
         let mut model = BTreeMap::new();

@@ -247,7 +247,8 @@ fn try_next_does_not_replace_the_waker_of_a_task() {
 #[test]
 fn a_shutdown_is_reported_once() {
     let (node, store) = filled_node();
-    let (mut set, mut empty) = (set_of(&store, &["a"]), store.watch_set());
+    let mut set = set_of(&store, &["a"]);
+    let mut empty = store.watch_set();
     let signal = WakeSignal::new();
     assert_eq!((poll(&mut set, &signal), poll(&mut empty, &signal)), (None, None));
     put(&store, "a", "x");

@@ -39,7 +39,8 @@ fn other_keys_in_the_directory_are_no_participants() {
 #[test]
 fn a_late_deletion_keeps_the_ready_key_of_the_next_round() {
     let (node, store) = responding_node();
-    let (barrier, session) = (store.double_barrier("d", 1), open_session(&store));
+    let barrier = store.double_barrier("d", 1);
+    let session = open_session(&store);
     let first = block_on(barrier.enter(&session)).unwrap();
     let mut leaving = first.leave();
     node.set_mode(FakeMode::Hold);
@@ -62,7 +63,8 @@ fn a_late_deletion_keeps_the_ready_key_of_the_next_round() {
 #[test]
 fn a_rejected_participant_receives_the_reason() {
     let (node, store) = responding_node();
-    let (barrier, session) = (store.double_barrier("d", 2), open_session(&store));
+    let barrier = store.double_barrier("d", 2);
+    let session = open_session(&store);
     let [first, second, mut third] = enter_three(&node, &barrier, &session);
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
     let error = notify_and_poll(&node, &mut third).unwrap().unwrap_err();

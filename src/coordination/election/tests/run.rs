@@ -17,7 +17,8 @@ fn count_sessions(node: &FakeNode) -> usize {
 fn a_candidate_leads_again_after_every_loss() {
     let (node, store) = responding_node();
     let election = store.election("e");
-    let (terms, token) = (Cell::new(0), Cell::new(Revision::default()));
+    let terms = Cell::new(0);
+    let token = Cell::new(Revision::default());
     let mut lead = pin!(election.lead("one", async |leadership| {
         terms.set(terms.get() + 1);
         match terms.get() {

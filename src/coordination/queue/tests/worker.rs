@@ -33,7 +33,8 @@ fn the_result_of_the_work_ends_the_claim() {
         Ok(())
     });
     assert!(run(&node, &mut worker.ttl(LONG_TTL)).is_none() && has_continued.get());
-    let (done, delayed) = (JobState::Done, JobState::Delayed);
+    let done = JobState::Done;
+    let delayed = JobState::Delayed;
     let expected =
         [(done, 0), (delayed, 1), (delayed, 1), (done, 0), (JobState::Dead, 1), (delayed, 0)];
     assert_eq!(ids.map(|id| state(&queue, id)), expected);

@@ -23,7 +23,8 @@ fn stored_timetable(pattern: &str, zone: &str) -> Timetable {
 /// Checks the first due times after `from`, as local times with the hours of their offset.
 #[track_caller]
 fn assert_due(pattern: &str, zone: &str, from: &str, expected: &[&str]) {
-    let (timetable, mut cursor) = (stored_timetable(pattern, zone), time(from));
+    let timetable = stored_timetable(pattern, zone);
+    let mut cursor = time(from);
     let zone = TimeZoneDatabase::bundled().get(zone).unwrap();
     let due = expected.iter().map(|_| {
         cursor = timetable.next_after(cursor).unwrap();
@@ -109,7 +110,8 @@ fn the_next_time_is_the_same_from_every_earlier_time() {
 /// SCH-8: summer time has started one job thousands of times in Nomad.
 #[test]
 fn a_daily_time_runs_once_on_each_day_of_a_year() {
-    let (start, end) = (time("2027-01-01T00:00:01Z"), time("2028-01-01T00:00:01Z"));
+    let start = time("2027-01-01T00:00:01Z");
+    let end = time("2028-01-01T00:00:01Z");
     for zone in [BERLIN, "America/New_York", "America/Santiago", "Australia/Lord_Howe"] {
         for pattern in ["0 0 * * *", "45 1 * * *", "15 2 * * *", "30 23 * * *"] {
             assert_eq!(stored_timetable(pattern, zone).count(start, end), 365, "{pattern} {zone}");

@@ -25,7 +25,8 @@ proptest! {
         steps in prop::collection::vec((prop::option::of(0..6_usize), any::<bool>()), 0..40),
     ) {
         let (node, store) = responding_node();
-        let (session, store) = (open_session(&store), store.scoped("x/"));
+        let session = open_session(&store);
+        let store = store.scoped("x/");
         let mut callers: Vec<LockCaller> = Vec::new();
         for (leaving, is_writer) in steps {
             match leaving {

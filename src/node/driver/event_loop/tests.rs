@@ -156,7 +156,9 @@ fn submit(
 }
 
 fn roomy_limits() -> Limits {
-    let (quota_bytes, max_pending_requests, max_pending_bytes) = (u64::MAX, 100, 64 << 20);
+    let quota_bytes = u64::MAX;
+    let max_pending_requests = 100;
+    let max_pending_bytes = 64 << 20;
     let election_timeout = crate::replication::test_settings().election;
     Limits {
         quota_bytes,

@@ -5,7 +5,8 @@ use crate::state_machine::{CommandResponse, Rejection};
 #[test]
 fn a_rejection_of_the_member_is_no_response_to_the_write_of_its_client() {
     let check = |rejection| check_proposer(CommandResponse::Rejected(rejection));
-    let (node, bound) = (NodeId::new(1), Incarnation::new(1));
+    let node = NodeId::new(1);
+    let bound = Incarnation::new(1);
     for rejection in [
         Rejection::NotMember(node),
         Rejection::IncarnationMismatch { node, bound },

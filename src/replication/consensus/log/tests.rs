@@ -10,7 +10,8 @@ fn entry(index: u64) -> Entry {
 }
 
 fn entry_of(index: u64, data: Vec<u8>) -> Entry {
-    let (index, term) = (Index::new(index), Term::new(1));
+    let index = Index::new(index);
+    let term = Term::new(1);
     Entry { index, term, kind: EntryKind::Normal, data: data.into() }
 }
 

@@ -70,12 +70,14 @@ impl RandomSchedule {
             }
             40..50 if self.changes_members => self.propose_change(cluster),
             50..55 => {
-                let (id, to) = (self.pick(&up), self.pick(&up));
+                let id = self.pick(&up);
+                let to = self.pick(&up);
                 let _ = cluster.consensus(id).transfer_leadership(NodeId::new(to));
                 cluster.execute_effects(id);
             }
             55..57 => {
-                let (id, to) = (self.pick(&up), self.pick(&up));
+                let id = self.pick(&up);
+                let to = self.pick(&up);
                 cluster.consensus(id).report_unreachable(NodeId::new(to));
                 cluster.execute_effects(id);
             }
@@ -218,7 +220,11 @@ fn run_seed(seed: u64) -> ConsensusCluster {
 
 #[test]
 fn random_schedules_keep_all_invariants() {
-    let (mut committed, mut terms, mut installs, mut reads, mut joint) = (0, 0, 0, 0, 0);
+    let mut committed = 0;
+    let mut terms = 0;
+    let mut installs = 0;
+    let mut reads = 0;
+    let mut joint = 0;
     // The checks of the progress below are averages, which need enough seeds.
     let seeds = repetitions(SEEDS).max(20);
     for seed in 1..=seeds {

@@ -134,7 +134,8 @@ fn a_conf_change_that_the_crate_has_encoded_is_decoded() {
 fn a_full_member_receives_the_same_entries_four_times_in_an_election_timeout() {
     use crate::replication::disk::{DiskRoom, limit_repetitions};
 
-    let (mut cx, to) = (crate::replication::context::tests::context(), crate::NodeId::new(3));
+    let mut cx = crate::replication::context::tests::context();
+    let to = crate::NodeId::new(3);
     let has_entries = |index: &u64| {
         let mut append = super::super::Message(raft::eraftpb::Message::default());
         append.0.entries.push_default().index = *index;

@@ -298,7 +298,8 @@ impl ConsensusCluster {
                 ConsensusEffect::Send { to, message } => self.send(id, to.get(), &message),
                 ConsensusEffect::SendSnapshot { to, term, metadata } => {
                     let Message(mut message) = Message::snapshot(term, &metadata);
-                    (message.from, message.to) = (id, to.get());
+                    message.from = id;
+                    message.to = to.get();
                     self.send(id, to.get(), &Message(message));
                 }
                 ConsensusEffect::Persist(write) => {
@@ -332,7 +333,8 @@ impl ConsensusCluster {
         assert_eq!(known, Some(metadata.term), "{id} installs a snapshot that was not committed");
         let node = self.node(id);
         assert!(metadata.index.get() >= node.applied, "{id} installs an older state");
-        (node.applied, node.conf) = (metadata.index.get(), metadata.conf.clone());
+        node.applied = metadata.index.get();
+        node.conf = metadata.conf.clone();
         node.installs += 1;
     }
 
@@ -361,7 +363,8 @@ impl ConsensusCluster {
     fn send(&mut self, id: u64, to: u64, message: &Message) {
         let m = &message.0;
         let disk = &self.nodes[&id].disk;
-        let (term, vote) = (disk.hard_state.term.get(), disk.hard_state.vote.get());
+        let term = disk.hard_state.term.get();
+        let vote = disk.hard_state.vote.get();
         assert!(m.from == id && m.to == to && to != id);
         let has_voted_for = |candidate| term > m.term || (term == m.term && vote == candidate);
         let is_durable = match m.msg_type {
@@ -381,7 +384,8 @@ impl ConsensusCluster {
         assert!(is_durable, "{id} promises data that is not durable: {m:?}; {:?}", disk.hard_state);
         let mut bytes = BytesMut::new();
         message.encode(&mut bytes);
-        let (kind, bytes) = (m.msg_type, bytes.freeze());
+        let kind = m.msg_type;
+        let bytes = bytes.freeze();
         let snapshot = (kind == MessageType::MsgSnapshot)
             .then(|| Message(eraftpb::Message { from: 0, to: 0, ..m.clone() }));
         self.network.push(ConsensusPacket { from: id, to, kind, bytes, snapshot });

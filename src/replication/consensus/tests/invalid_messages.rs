@@ -341,7 +341,8 @@ fn a_second_leader_in_one_term() {
 fn a_response_to_an_unknown_read_round() {
     let mut cluster = cluster();
     let answer = |context| eraftpb::Message { context, ..message(MsgHeartbeatResponse, 2) };
-    let (nonce, seed) = (ReadRounds::new(1, 99), 5 ^ (1 << 32) ^ (1 << 48));
+    let nonce = ReadRounds::new(1, 99);
+    let seed = 5 ^ (1 << 32) ^ (1 << 48);
     let mut ours = ReadRounds::new(1, seed);
     let mut foreign = nonce;
     for context in [
@@ -355,7 +356,8 @@ fn a_response_to_an_unknown_read_round() {
         assert!(matches!(done, Err(StepError::Invalid(why)) if why.contains("unknown read round")));
     }
     assert_eq!(step(&mut cluster, 1, 2, answer(Bytes::new())), Ok(()));
-    let (round, context) = (cluster.read(1).unwrap(), ReadRounds::new(1, seed).next_round(2).1);
+    let round = cluster.read(1).unwrap();
+    let context = ReadRounds::new(1, seed).next_round(2).1;
     assert_eq!(step(&mut cluster, 1, 2, answer(context)), Ok(()));
     assert_eq!(round, 1);
 }
@@ -393,7 +395,8 @@ fn a_vote_that_was_not_requested() {
 #[test]
 fn an_offer_with_a_number_out_of_bounds_is_rejected() {
     let is_valid = |[term, snapshot_term, index]: [u64; 3]| {
-        let (index, conf) = (Index::new(index), conf_of(&[1, 2, 3], &[]));
+        let index = Index::new(index);
+        let conf = conf_of(&[1, 2, 3], &[]);
         let metadata = SnapshotMetadata { index, term: Term::new(snapshot_term), conf };
         is_valid_offer(Term::new(term), &metadata)
     };

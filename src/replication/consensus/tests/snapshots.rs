@@ -51,7 +51,8 @@ fn no_election_starts_while_a_snapshot_is_installed() {
     for _ in 0..100 {
         cluster.tick(3);
     }
-    let (term, kind) = (cluster.status(3).term.get(), MsgTimeoutNow);
+    let term = cluster.status(3).term.get();
+    let kind = MsgTimeoutNow;
     let m = eraftpb::Message { msg_type: kind, term, ..Default::default() };
     let called = cluster.consensus(3).step(NodeId::new(1), Message(m.clone()));
     assert!(matches!(called, Err(StepError::Invalid(_))));

@@ -16,7 +16,8 @@ fn open(bytes: impl Into<Bytes>) -> Result<SearchMessage> {
 
 /// Returns the largest valid probe.
 fn largest_probe() -> Probe {
-    let (cluster, id) = (ClusterId::new(u64::MAX), NodeId::new(u64::MAX));
+    let cluster = ClusterId::new(u64::MAX);
+    let id = NodeId::new(u64::MAX);
     let incarnation = Incarnation::new(u64::MAX);
     let sender = NodeReport {
         never_votes: true,
@@ -29,7 +30,8 @@ fn largest_probe() -> Probe {
         member: Some((id, (incarnation, BootId::new(u64::MAX)))),
     };
     let join = Some(JoinRequest { formats: FormatRange::SUPPORTED, cluster, id, incarnation });
-    let (target, expected_name) = ("s".repeat(MAX_ADDRESS_BYTES), Some("n".repeat(MAX_NAME_BYTES)));
+    let target = "s".repeat(MAX_ADDRESS_BYTES);
+    let expected_name = Some("n".repeat(MAX_NAME_BYTES));
     Probe { nonce: u64::MAX, target, expected_name, sender, join }
 }
 
@@ -135,9 +137,11 @@ fn an_answer_beyond_the_limits_is_rejected() {
 #[test]
 fn a_sender_needs_a_name_and_an_address_within_the_limits() {
     let sealed = SearchMessage::Probe(Probe::default()).seal();
-    let (name, address) = ("n".repeat(MAX_NAME_BYTES), "a".repeat(MAX_ADDRESS_BYTES));
+    let name = "n".repeat(MAX_NAME_BYTES);
+    let address = "a".repeat(MAX_ADDRESS_BYTES);
     SearchMessage::open(&contact(&name, &address), &sealed).unwrap();
-    let (name, address) = (format!("{name}n"), format!("{address}a"));
+    let name = format!("{name}n");
+    let address = format!("{address}a");
     for (name, address) in [("", "a"), ("n", ""), (&name, "a"), ("n", &address)] {
         assert!(SearchMessage::open(&contact(name, address), &sealed).unwrap_err().is_invalid());
     }
@@ -178,7 +182,9 @@ fn an_invalid_body_is_rejected() {
 
 #[test]
 fn probes_and_answers_match_their_fixture() {
-    let (cluster, id, incarnation) = (ClusterId::new(2), NodeId::new(3), Incarnation::new(4));
+    let cluster = ClusterId::new(2);
+    let id = NodeId::new(3);
+    let incarnation = Incarnation::new(4);
     let report = |is_empty, is_healing| NodeReport {
         never_votes: true,
         token: "token".into(),

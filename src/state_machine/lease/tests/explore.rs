@@ -119,7 +119,8 @@ impl RenewalModel {
         for ended in self.leases.tick(Term::new(self.term), passed, MAX_CHANGES) {
             self.leases.remove_without_keys(ended);
         }
-        (self.ticked_until, self.tick_applied_at) = (self.now, None);
+        self.ticked_until = self.now;
+        self.tick_applied_at = None;
     }
 
     /// Returns the state after a step, or `None` if the step is not possible in this state.
@@ -137,7 +138,8 @@ impl RenewalModel {
                 let ticked_until = self.tick_applied_at.unwrap_or(now);
                 let counted_twice = if mistake == RenewalMistake::CountsTimeTwice { 2 } else { 0 };
                 next.ticked_until = ticked_until.saturating_sub(counted_twice);
-                (next.tick_applied_at, next.term) = (Some(ticked_until), self.term + 1);
+                next.tick_applied_at = Some(ticked_until);
+                next.term = self.term + 1;
             }
             RenewalStep::Tick | RenewalStep::ApplyTick | RenewalStep::ChangeLeader => return None,
             RenewalStep::SendRenewal(holder)
@@ -210,7 +212,8 @@ impl RenewalModel {
 
 /// Visits all reachable states. Returns their number, or the first state with two holders.
 fn explore(mistake: RenewalMistake) -> Result<usize, Box<RenewalModel>> {
-    let (mut seen, mut pending) = (BTreeSet::new(), vec![RenewalModel::new()]);
+    let mut seen = BTreeSet::new();
+    let mut pending = vec![RenewalModel::new()];
     while let Some(state) = pending.pop() {
         for next in STEPS.iter().filter_map(|step| state.next_state(*step, mistake)) {
             if next.relying_holders() > 1 {

@@ -66,7 +66,8 @@ fn a_new_number_of_voters_is_a_change_and_can_open_the_cluster() {
 #[test]
 fn an_eviction_removes_no_voter() {
     let mut log = TestLog::new();
-    let (four, learner) = (log.add_voter(4), log.join("n5", 5, None).unwrap());
+    let four = log.add_voter(4);
+    let learner = log.join("n5", 5, None).unwrap();
     for id in [four, THREE, learner] {
         assert_eq!(log.change(MemberChange::Evict { id }), Ok(id));
     }
@@ -91,7 +92,8 @@ fn a_move_of_votes_has_no_effect_after_the_list_has_changed() {
 fn only_a_new_boot_ends_the_close_of_a_member() {
     let mut members = TestLog::new().members().clone();
     for (count, is_closing, expected) in [(1, true, true), (1, false, true), (2, false, false)] {
-        let (incarnation, boot) = (Incarnation::new(1), BootId { count, ..BootId::new(1) });
+        let incarnation = Incarnation::new(1);
+        let boot = BootId { count, ..BootId::new(1) };
         let origin = Origin { node: ONE, incarnation, boot, sequence: 1, watermark: 1 };
         let candidacy = Candidacy { is_closing, ..Candidacy::default() };
         let announcement = Announcement { candidacy, ..Announcement::default() };
@@ -153,7 +155,8 @@ fn a_joining_node_keeps_its_id_unless_a_member_has_ever_had_it() {
     assert_eq!(log.add_voter(u64::MAX), NodeId::new(u64::MAX));
     log.change(MemberChange::Remove { id: THREE }).unwrap();
     for (proposed, expected) in [(2, 4), (3, 5), (u64::MAX, 6)] {
-        let (name, incarnation) = (format!("m{expected}"), Incarnation::new(expected));
+        let name = format!("m{expected}");
+        let incarnation = Incarnation::new(expected);
         let request = joining(&name, &name, None, (NodeId::new(proposed), incarnation));
         let id = NodeId::new(expected);
         for _ in 0..2 {

@@ -33,7 +33,8 @@ pub(super) fn parse(
     let second = args.next_pos().map(bytes).unwrap_or_default();
     let id = args.take_key("id").map(bytes).unwrap_or_default();
     let mut option = |key| number(args, key);
-    let (tag, span) = (option("tag")?.unwrap_or(0).try_into()?, option("ms")?.unwrap_or(0));
+    let tag = option("tag")?.unwrap_or(0).try_into()?;
+    let span = option("ms")?.unwrap_or(0);
     let token = Revision::new(option("token")?.unwrap_or(0));
     let claim = ClaimRef { id: second.clone(), token, lease };
     let change = match name {

@@ -15,7 +15,8 @@ proptest! {
         data in prop::collection::vec(any::<u8>(), 0..400),
     ) {
         let kind = if conf { EntryKind::ConfChange } else { EntryKind::Normal };
-        let (index, term) = (Index::new(index), Term::new(term));
+        let index = Index::new(index);
+        let term = Term::new(term);
         let entry = Entry { index, term, kind, data: data.into() };
         let mut writer = SectorWriter::new(0, SectorOwner::default(), &[]);
         let own = put_entry(&mut writer, chain, &entry);

@@ -53,7 +53,9 @@ fn entries_of_released_segments_may_have_been_replaced() {
 /// The power fails after the entries are written and before the hard state is.
 #[test]
 fn a_term_is_not_lost_while_its_entries_are_there() {
-    let (term, vote, commit) = (Term::new(2), NodeId::new(3), Index::new(39));
+    let term = Term::new(2);
+    let vote = NodeId::new(3);
+    let commit = Index::new(39);
     let before = HardState { term, vote, commit };
     let mut log = log();
     log.add_record(WalRecord::HardState(before), BEFORE).unwrap();
@@ -71,13 +73,15 @@ fn a_term_is_not_lost_while_its_entries_are_there() {
 fn log_starts_ascend_and_each_segment_repeats_the_current_one() {
     let mut log = log();
     let log_start_at = |index, term| {
-        let (LogPosition { index, term }, conf) = (at(index, term), ConfState::default());
+        let LogPosition { index, term } = at(index, term);
+        let conf = ConfState::default();
         WalRecord::LogStart(LogStart {
             metadata: SnapshotMetadata { index, term, conf },
             is_genesis: false,
         })
     };
-    let (old, new) = (log_start_at(40, 2), log_start_at(70, 3));
+    let old = log_start_at(40, 2);
+    let new = log_start_at(70, 3);
     for mark in [old.clone(), new.clone(), new.clone()] {
         log.add_record(mark, BEFORE).unwrap();
     }

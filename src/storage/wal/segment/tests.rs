@@ -22,7 +22,8 @@ const SEGMENT_BYTES: u64 = 16 << 10;
 const BEFORE: LogPosition = LogPosition { index: Index::new(1), term: Term::new(1) };
 
 fn config(disk: &MemoryDisk) -> WalConfig {
-    let (vfs, dir) = (Arc::new(disk.clone()), PathBuf::new());
+    let vfs = Arc::new(disk.clone());
+    let dir = PathBuf::new();
     WalConfig {
         format: crate::storage::DirFormat::default(),
         vfs,
@@ -93,9 +94,11 @@ fn a_zeroed_sector_with_synced_records_is_detected() {
 /// zeros. After a second power failure, an empty sector is in that place and completes the record.
 #[test]
 fn later_writes_do_not_complete_a_truncated_record() {
-    let (disk, next) = (MemoryDisk::new(), RECORDS_OFFSET + SECTOR_BYTES as u64);
+    let disk = MemoryDisk::new();
+    let next = RECORDS_OFFSET + SECTOR_BYTES as u64;
     let mut segment = create(&disk, None);
-    let (index, term) = (BEFORE.index.next(), BEFORE.term);
+    let index = BEFORE.index.next();
+    let term = BEFORE.term;
     let data = Bytes::from_static(&[1; 332]);
     let entry = Entry { index, term, kind: EntryKind::Normal, data };
     segment.put_entry(&entry);
@@ -212,11 +215,13 @@ proptest! {
             boot,
         };
         let last_before = LogPosition { index: Index::new(index), term: Term::new(term) };
-        let (seed, file_id) = (0, 0);
+        let seed = 0;
+        let file_id = 0;
         let header = SegmentHeader { format: crate::Format::FIRST,
             owner, sequence, last_before, previous_chain, seed, file_id, synced_length,
         };
-        let (header, disk) = (header.with_seed(reused), MemoryDisk::new());
+        let header = header.with_seed(reused);
+        let disk = MemoryDisk::new();
         let file = disk.open(Path::new("a"), OpenMode::Create).unwrap();
         file.write_at(0, &header.encode()).unwrap();
         prop_assert_eq!(SegmentHeader::read(&*file, Path::new("a")).unwrap(), header);

@@ -44,7 +44,8 @@ impl Forger {
 
     /// Creates an envelope whose terms and indexes are close to those of the receiver.
     pub(super) fn forge(&self, input: &mut CaseReader<'_>, core: &NodeCore) -> Option<Forged> {
-        let (sender, shape) = (input.below(MEMBERS + 1), input.byte());
+        let sender = input.below(MEMBERS + 1);
+        let shape = input.byte();
         if sender == self.to {
             return None;
         }
@@ -105,7 +106,8 @@ impl Forger {
         let own_name = ControlledCluster::STRANGER_NAME.to_owned();
         if from.node == STRANGER {
             view.secrets.fill(u64::MAX);
-            let (name, address) = (own_name.clone(), own_name.clone());
+            let name = own_name.clone();
+            let address = own_name.clone();
             let incarnation = Some(from.incarnation);
             let itself = ViewMember {
                 id: STRANGER,
@@ -125,7 +127,8 @@ impl Forger {
             kind @ (3 | 4) => Verdict::Removed { may_return: kind == 4 },
             _ => Verdict::Welcome { acknowledged, is_from_leader: input.flag() },
         };
-        let (boot, letter) = (core.inspector().boot(), input.byte() % 5);
+        let boot = core.inspector().boot();
+        let letter = input.byte() % 5;
         let is_own = letter == 4 && from.node == STRANGER;
         let name = if is_own { own_name } else { char::from(b'a' + letter).to_string() };
         let hello = Hello {
@@ -253,7 +256,8 @@ fn write_entries(
 fn conf_change(forger: &Forger, input: &mut CaseReader<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for _ in 0..input.below(4) {
-        let (kind, mut id) = (input.byte() % 4, forger.id(input.byte() % 10).get());
+        let kind = input.byte() % 4;
+        let mut id = forger.id(input.byte() % 10).get();
         let mut change = vec![1 << 3, kind, 2 << 3];
         while id >= 0x80 {
             change.push(0x80 | id.to_le_bytes()[0]);
@@ -297,7 +301,8 @@ fn write_snapshot_offer(
 /// Returns the payload of a put, a delete or an announcement with the origin `from`.
 fn command(input: &mut CaseReader<'_>, from: &EnvelopeAddress) -> Bytes {
     let what = input.byte();
-    let (key, prev) = (Bytes::from(vec![b'a' + what % 4]), what & 0x80 != 0);
+    let key = Bytes::from(vec![b'a' + what % 4]);
+    let prev = what & 0x80 != 0;
     let command = match what >> 2 & 7 {
         0..5 => {
             let lease = LeaseId::new(u64::from(what == 0xff));
@@ -316,7 +321,8 @@ fn command(input: &mut CaseReader<'_>, from: &EnvelopeAddress) -> Bytes {
     let mut payload = command.encode();
     let watermark = input.number();
     let sequence = watermark.saturating_add(input.number());
-    let (boot, incarnation) = (BootId::new((input.byte() % 3).into()), from.incarnation);
+    let boot = BootId::new((input.byte() % 3).into());
+    let incarnation = from.incarnation;
     set_origin(&mut payload, &Origin { node: from.node, incarnation, boot, sequence, watermark });
     payload.freeze()
 }

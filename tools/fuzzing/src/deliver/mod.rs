@@ -273,7 +273,8 @@ impl FuzzedCluster {
 
     /// Adds a small positive or negative number to a number in the body of an envelope.
     fn change(&mut self, at: usize, input: &mut CaseReader<'_>) {
-        let (offset, by) = (input.byte(), input.byte().cast_signed());
+        let offset = input.byte();
+        let by = input.byte().cast_signed();
         let Some(HeldEnvelope { from, to, envelope }) =
             self.members.in_flight(|held| held.get(at).cloned())
         else {
@@ -364,7 +365,8 @@ impl FuzzedCluster {
     fn call(&mut self, member: usize, step: u8, input: &mut CaseReader<'_>) {
         let cluster = self.members.cluster().clone();
         let Ok(store) = cluster.store(NAMES[member]) else { return };
-        let (what, key) = (input.byte(), vec![b'a' + input.byte() % 4]);
+        let what = input.byte();
+        let key = vec![b'a' + input.byte() % 4];
         match (step, what >> 5) {
             (step::TRANSFER, _) => {
                 let to = NAMES[usize::from(what) % MEMBERS];
@@ -403,7 +405,8 @@ mod tests {
     #[test]
     fn a_stranger_changes_no_member() {
         for seed in 0..4 * repetitions(4) {
-            let (mut rng, mut network) = (SimRng::new(Seed::new(seed)), FuzzedCluster::new(0));
+            let mut rng = SimRng::new(Seed::new(seed));
+            let mut network = FuzzedCluster::new(0);
             if seed % 4 > 0 {
                 network.settle();
             }

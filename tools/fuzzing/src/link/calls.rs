@@ -20,7 +20,8 @@ pub(super) type FuzzedCall = Pin<Box<dyn Future<Output = Result<()>>>>;
 
 /// Returns a call, which succeeds by itself if the member is honest and no other call runs.
 pub(super) fn start_call(store: &Store, input: &mut CaseReader<'_>) -> FuzzedCall {
-    let (kind, bits) = (input.byte() % CALL_KINDS, input.byte());
+    let kind = input.byte() % CALL_KINDS;
+    let bits = input.byte();
     let store = if bits & 1 == 0 { store.clone() } else { store.scoped("scope/") };
     let key = Bytes::copy_from_slice(&[b'a' + (bits >> 1) % 3]);
     match kind {

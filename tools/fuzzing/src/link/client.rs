@@ -196,13 +196,16 @@ impl DeceivedClient {
 fn change(frame: Bytes, earlier: Option<Bytes>, input: &mut CaseReader<'_>) -> Bytes {
     let Ok(mut changed) = MemberFrame::decode(frame.clone()) else { return frame };
     let earlier = earlier.and_then(|it| MemberFrame::decode(it).ok()).map(|it| it.message);
-    let (field, number) = (input.byte() % 4, input.number());
+    let field = input.byte() % 4;
+    let number = input.number();
     match (field, &mut changed.message) {
         (0, _) => changed.revision = Revision::new(number),
         (_, MemberMessage::Welcome { limits, .. }) => change_limit(limits, input.byte(), number),
         (1, MemberMessage::Pong { watched, .. }) => *watched = Revision::new(number),
         (_, MemberMessage::Pong { number: answered, is_current, has_leader, .. }) => {
-            (*answered, *is_current, *has_leader) = (number, field == 2, input.flag());
+            *answered = number;
+            *is_current = field == 2;
+            *has_leader = input.flag();
         }
         (1, MemberMessage::Page { id, .. } | MemberMessage::Reply { id, .. }) => *id = number,
         (1, MemberMessage::Written { sequence, .. }) => *sequence = number,
@@ -228,8 +231,8 @@ fn change(frame: Bytes, earlier: Option<Bytes>, input: &mut CaseReader<'_>) -> B
 }
 
 fn change_limit(limits: &mut Limits, which: u8, number: u64) {
-    let (span, size) =
-        (Duration::from_nanos(number), usize::try_from(number).unwrap_or(usize::MAX));
+    let span = Duration::from_nanos(number);
+    let size = usize::try_from(number).unwrap_or(usize::MAX);
     match which % 6 {
         0 => limits.election_timeout = span,
         1 => limits.request_timeout = span,

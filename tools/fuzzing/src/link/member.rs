@@ -148,7 +148,8 @@ impl ForgedClient {
             return;
         }
         self.floods_left -= 1;
-        let (piece, mut sent) = (self.last_frame.repeat(FLOOD_BYTES / self.last_frame.len()), 0);
+        let piece = self.last_frame.repeat(FLOOD_BYTES / self.last_frame.len());
+        let mut sent = 0;
         while self.link.wants_input() {
             self.link.receive(&piece);
             sent += piece.len();
@@ -191,7 +192,8 @@ impl ForgedClient {
             return;
         }
         assert!(revision >= self.revision, "{message:?}");
-        (self.revision, self.responses) = (revision, self.responses + 1);
+        self.revision = revision;
+        self.responses = self.responses + 1;
         if let MemberMessage::Origin(Response::Applied(CommandResponse::OriginOpened(id))) = message
         {
             self.origin = id;
@@ -219,8 +221,9 @@ impl ForgedClient {
             8 => ClientFrame::Pull { id: input.number() },
             9 => ClientFrame::Cancel { id: input.number() },
             10 => {
-                let (id, from, bits) =
-                    (input.number(), Revision::new(input.number()), input.byte());
+                let id = input.number();
+                let from = Revision::new(input.number());
+                let bits = input.byte();
                 let filter = EventFilter {
                     no_puts: bits & 1 != 0,
                     no_deletes: bits & 2 != 0,
@@ -230,7 +233,8 @@ impl ForgedClient {
                 ClientFrame::Watch { id, range, from, filter, include_prev: bits & 4 != 0 }
             }
             11 | 12 => {
-                let (id, timeout) = (input.number(), timeout(input));
+                let id = input.number();
+                let timeout = timeout(input);
                 ClientFrame::Lookup { id, timeout, lookup: lookup(input).map(|it| it.encode()) }
             }
             _ => ClientFrame::Write(self.write(input)),
@@ -241,8 +245,10 @@ impl ForgedClient {
     fn write(&mut self, input: &mut CaseReader<'_>) -> RelayedWrite {
         self.sequence += 1;
         let origin = Index::new(self.origin.get() ^ input.number());
-        let (sequence, watermark) = (self.sequence.wrapping_sub(input.number()), input.number());
-        let (timeout, step) = (timeout(input), input.byte());
+        let sequence = self.sequence.wrapping_sub(input.number());
+        let watermark = input.number();
+        let timeout = timeout(input);
+        let step = input.byte();
         let command = command(input, step);
         let mut payload = command.encode();
         restriction(input, step, &command).append_to(&mut payload);
@@ -259,7 +265,8 @@ fn timeout(input: &mut CaseReader<'_>) -> Duration {
 fn lookup(input: &mut CaseReader<'_>) -> Option<Lookup> {
     let kind = input.byte();
     let mut draw = StepDecoder { input, window: REVISION_WINDOW };
-    let (flag, number) = (draw.input.flag(), draw.input.number());
+    let flag = draw.input.flag();
+    let number = draw.input.number();
     let revision = Revision::new(number);
     let freshness = Freshness {
         serializable: kind & 0x10 != 0,
@@ -274,10 +281,13 @@ fn lookup(input: &mut CaseReader<'_>) -> Option<Lookup> {
         3 => Lookup::Attributes(draw.range()),
         4 => Lookup::Keys { txn: draw.txn(1), freshness },
         5 => {
-            let (range, after) = (draw.range(), flag.then(|| draw.key()));
+            let range = draw.range();
+            let after = flag.then(|| draw.key());
             let size = |number| usize::try_from(number).unwrap_or(usize::MAX);
-            let (max_keys, max_bytes) = (size(draw.input.number()), size(draw.input.number()));
-            let (at, keys_only) = ((number > 0).then_some(revision), kind & 0x80 != 0);
+            let max_keys = size(draw.input.number());
+            let max_bytes = size(draw.input.number());
+            let at = (number > 0).then_some(revision);
+            let keys_only = kind & 0x80 != 0;
             let query = ChunkQuery { range, at, after, max_keys, max_bytes, keys_only };
             Lookup::Chunk { query, freshness }
         }

@@ -33,8 +33,10 @@ impl ForgedSearch {
         core: &NodeCore,
         asked: Option<&Probe>,
     ) -> Option<Self> {
-        let (places, shape) = (usize::from(input.byte()), input.byte());
-        let (name, address) = (TEXTS[places % 4], TEXTS[(places + places / 4) % 4]);
+        let places = usize::from(input.byte());
+        let shape = input.byte();
+        let name = TEXTS[places % 4];
+        let address = TEXTS[(places + places / 4) % 4];
         let from = Contact { name: name.to_owned(), address: address.to_owned() };
         let sender = report(input, core);
         let message = if shape & 1 == 0 {
@@ -99,7 +101,8 @@ impl ForgedSearch {
 
 /// Returns a node report. Zero bytes describe a member of an open cluster that has a leader.
 fn report(input: &mut CaseReader<'_>, core: &NodeCore) -> NodeReport {
-    let (flags, choice) = (input.byte(), input.byte());
+    let flags = input.byte();
+    let choice = input.byte();
     let own = Some(core.address().cluster).filter(|it| it.get() != 0).unwrap_or(CLUSTER).get();
     let cluster = [own, own.wrapping_sub(1), own.wrapping_add(1), 0][usize::from(choice % 4)];
     let known = core.inspector().known_view().members.get(usize::from(choice >> 2 & 3));
@@ -124,8 +127,10 @@ fn view(input: &mut CaseReader<'_>, core: &NodeCore, join: Option<JoinRequest>) 
     view.version = Index::new(view.version.get().wrapping_add(input.number()));
     view.members.truncate(view.members.len().saturating_sub(input.below(4)));
     for _ in 0..input.below(4) {
-        let (id, shape) = (NodeId::new(input.number()), usize::from(input.byte()));
-        let (name, address) = (TEXTS[shape % 4].to_owned(), TEXTS[shape / 4 % 4].to_owned());
+        let id = NodeId::new(input.number());
+        let shape = usize::from(input.byte());
+        let name = TEXTS[shape % 4].to_owned();
+        let address = TEXTS[shape / 4 % 4].to_owned();
         let incarnation = (shape & 0x10 == 0).then(|| Incarnation::new(input.number()));
         let is_voter = shape & 0x20 == 0;
         view.members.insert(
@@ -146,7 +151,9 @@ fn view(input: &mut CaseReader<'_>, core: &NodeCore, join: Option<JoinRequest>) 
 /// The new entry has the id `id`, or the requested id if `id` is 0.
 pub(super) fn accept(view: &mut ClusterView, join: JoinRequest, id: u64, is_voter: bool) {
     let id = if id == 0 { join.id } else { NodeId::new(id) };
-    let (name, address, incarnation) = ("a".to_owned(), "a".to_owned(), Some(join.incarnation));
+    let name = "a".to_owned();
+    let address = "a".to_owned();
+    let incarnation = Some(join.incarnation);
     view.members.retain(|member| member.id != id);
     view.members.push(ViewMember {
         id,

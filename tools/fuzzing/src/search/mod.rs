@@ -106,7 +106,8 @@ pub(super) fn check_bytes(data: &[u8]) {
         for _ in 0..3 {
             let mut message = message.clone();
             if let (SearchMessage::Answer(answer), Some(asked)) = (&mut message, &node.asked) {
-                (answer.nonce, answer.target) = (asked.nonce, asked.target.clone());
+                answer.nonce = asked.nonce;
+                answer.target = asked.target.clone();
                 if let (Some(view), Some(join)) = (&mut answer.view, asked.join) {
                     forge::accept(
                         view,
@@ -125,7 +126,8 @@ pub(super) fn check_bytes(data: &[u8]) {
 
 /// Returns the parts of a member that a stranger must not change.
 pub(super) fn observe(core: &NodeCore) -> (MemberState, Term, Index, usize, ClusterView) {
-    let (status, view) = (core.status(), core.inspector().known_view().clone());
+    let status = core.status();
+    let view = core.inspector().known_view().clone();
     (status.state, status.term, status.last_index, status.pending_writes, view)
 }
 
@@ -147,12 +149,14 @@ struct LoneNode {
 
 impl LoneNode {
     fn open(first_stage: FirstStage, has_autopilot: bool) -> Self {
-        let (disk, now) = (MemoryDisk::new(), Instant::default());
+        let disk = MemoryDisk::new();
+        let now = Instant::default();
         let config = Config::new("a", "data").seeds(["b", "c"]).autopilot(has_autopilot);
         let config = config.found_if_all_empty(first_stage == FirstStage::MayFound);
         let config = config.segment_bytes(64 << 10).vfs(Arc::new(disk.clone()));
         if let Some(genesis) = first_stage.genesis() {
-            let (node, boot) = (VOTERS[0], SecretSeed(0).boot(1));
+            let node = VOTERS[0];
+            let boot = SecretSeed(0).boot(1);
             let identity = NodeIdentity { node, incarnation: incarnation(node), boot };
             let plan = MemberPlan { identity, genesis, backup: None, old_files: OldFiles::None };
             create(&config, &plan).unwrap();
@@ -260,8 +264,8 @@ impl LoneNode {
         self.holds_jobs = false;
         self.pass_time(ROUND);
         let Self { member, config, disk, first_stage, now, .. } = self;
-        let (address, is_member) =
-            (*member.driver.core.address(), member.driver.core.inspector().is_member());
+        let address = *member.driver.core.address();
+        let is_member = member.driver.core.inspector().is_member();
         drop(member);
         let had_state = first_stage.genesis().is_some_and(|genesis| !genesis.members.is_empty());
         if had_state && is_member && address.incarnation != incarnation(VOTERS[0]) {
@@ -293,7 +297,8 @@ impl FirstStage {
         genesis.metadata.conf.voters.truncate(voters);
         genesis.metadata.conf.learners.clear();
         for (member, name) in genesis.members.iter_mut().zip(["a", "b", "c"]) {
-            (member.name, member.address) = (name.to_owned(), name.to_owned());
+            member.name = name.to_owned();
+            member.address = name.to_owned();
             member.incarnation = Some(incarnation(member.id));
         }
         Some(genesis)

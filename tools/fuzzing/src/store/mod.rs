@@ -74,7 +74,8 @@ const LAZY: usize = 2;
 /// Runs a case, which consists of steps.
 pub fn store_model(data: &[u8]) {
     let mut input = CaseReader::new(data);
-    let (mut reference, mut stores) = (Reference::default(), ModelledStores::new());
+    let mut reference = Reference::default();
+    let mut stores = ModelledStores::new();
     for _ in 0..MAX_STEPS {
         if input.is_empty() {
             break;
@@ -137,7 +138,8 @@ impl ModelledStores {
         let mut machines = [(); 3].map(|()| StateMachine::new(genesis()));
         machines[LAZY].respond_only_to(VOTERS[1], BootId::new(1));
         let reader = machines[FIRST].reader();
-        let (pins, sent) = (VecDeque::new(), VecDeque::new());
+        let pins = VecDeque::new();
+        let sent = VecDeque::new();
         Self { machines, reader, pins, boot: 1, sequence: 1, sent }
     }
 
@@ -159,11 +161,14 @@ impl ModelledStores {
             // `check` compares the effects of grants and revocations, so their responses are not
             // needed.
             ModelStep::Grant(lease, scope) => {
-                let (lease, scope) = (*lease, scope.clone());
+                let lease = *lease;
+                let scope = scope.clone();
                 self.propose(&Command::Grant { lease, ttl: 1, scope, process: None });
             }
             ModelStep::Revoke(lease, scope) => {
-                let (lease, scope, granted_at) = (*lease, scope.clone(), Index::default());
+                let lease = *lease;
+                let scope = scope.clone();
+                let granted_at = Index::default();
                 self.propose(&Command::Revoke { lease, granted_at, scope });
             }
         }
@@ -206,8 +211,10 @@ impl ModelledStores {
     }
 
     fn propose(&mut self, command: &Command) -> CommandResponse {
-        let (node, incarnation) = (VOTERS[0], Incarnation::new(7));
-        let (boot, sequence) = (BootId::new(self.boot), self.sequence);
+        let node = VOTERS[0];
+        let incarnation = Incarnation::new(7);
+        let boot = BootId::new(self.boot);
+        let sequence = self.sequence;
         let watermark = sequence.saturating_sub(DEDUP_WINDOW);
         self.sequence += 1;
         let origin = Origin { node, incarnation, boot, sequence, watermark };
@@ -228,7 +235,8 @@ impl ModelledStores {
     fn commit(&mut self, payload: &Bytes) -> [CommandResponse; 3] {
         self.machines.each_mut().map(|machine| {
             let (index, term) = machine.applied();
-            let (kind, data) = (EntryKind::Normal, payload.clone());
+            let kind = EntryKind::Normal;
+            let data = payload.clone();
             let outcome = machine.apply(&Entry { index: index.next(), term, kind, data });
             machine.publish();
             outcome.unwrap().response
@@ -309,7 +317,8 @@ impl ModelledStores {
 
     /// Compares the hashes at three revisions: the oldest readable, the middle and the newest.
     fn check_hashes(&self, model: &Model, restored: &StateMachine) {
-        let (compacted, newest) = (model.compacted(), model.revision());
+        let compacted = model.compacted();
+        let newest = model.revision();
         let oldest = compacted.unwrap_or_default().get().max(1);
         for revision in [oldest, oldest.midpoint(newest.get()), newest.get()].map(Revision::new) {
             let pinned = restored.mvcc().pin_history();

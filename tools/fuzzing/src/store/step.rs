@@ -107,7 +107,8 @@ impl ModelStep {
             13 => Self::Grant(draw.lease(), draw.scope()),
             14 => Self::Revoke(draw.lease(), draw.scope()),
             _ => {
-                let (key, at) = (draw.key(), draw.revision());
+                let key = draw.key();
+                let at = draw.revision();
                 Self::Call(Operation::Get { key, at, serializable: true })
             }
         }
@@ -122,8 +123,10 @@ pub(crate) struct StepDecoder<'a, 'b> {
 
 impl StepDecoder<'_, '_> {
     pub(crate) fn put(&mut self) -> PutCommand {
-        let (key, flags) = (self.key(), self.input.byte());
-        let (prev, ignore_value) = (flags & 1 != 0, flags & 6 == 6);
+        let key = self.key();
+        let flags = self.input.byte();
+        let prev = flags & 1 != 0;
+        let ignore_value = flags & 6 == 6;
         let ignore_lease = flags & 0x18 == 0x18;
         let value = if ignore_value { Bytes::new() } else { self.value() };
         let lease = if ignore_lease { 0 } else { (flags >> 5).saturating_sub(5) };
@@ -136,8 +139,9 @@ impl StepDecoder<'_, '_> {
     }
 
     pub(crate) fn txn(&mut self, nested: usize) -> TxnCommand {
-        let (compares, success, failure) =
-            (self.input.below(3), self.input.below(4), self.input.below(3));
+        let compares = self.input.below(3);
+        let success = self.input.below(4);
+        let failure = self.input.below(3);
         TxnCommand {
             compares: (0..compares).map(|_| self.compare()).collect(),
             success: (0..success).map(|_| self.op(nested)).collect(),
@@ -155,7 +159,8 @@ impl StepDecoder<'_, '_> {
     }
 
     fn compare(&mut self) -> CompareCondition {
-        let (what, range) = (self.input.byte(), self.range());
+        let what = self.input.byte();
+        let range = self.range();
         let operator = match what % 4 {
             0 => CompareOperator::Equal,
             1 => CompareOperator::NotEqual,
@@ -173,7 +178,9 @@ impl StepDecoder<'_, '_> {
     }
 
     pub(crate) fn query(&mut self) -> Query {
-        let (range, at, flags) = (self.range(), self.revision(), self.input.byte());
+        let range = self.range();
+        let at = self.revision();
+        let flags = self.input.byte();
         let sorts = [SortBy::Version, SortBy::CreateRevision, SortBy::ModRevision, SortBy::Value];
         let sort = sorts.get(usize::from(flags % 8)).copied().unwrap_or_default();
         let descending = flags & 8 != 0;

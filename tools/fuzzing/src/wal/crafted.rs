@@ -49,7 +49,8 @@ fn segment(input: &mut CaseReader<'_>, sequence: u64, log: &mut CraftedLog) -> V
     }
     let header = header(sequence, before.0, before.1, log.previous_checksum);
     let seed = u32::from_le_bytes(*header[72..].first_chunk().unwrap());
-    let (mut records, mut chain) = (BytesMut::new(), seed);
+    let mut records = BytesMut::new();
+    let mut chain = seed;
     if anomalies & 2 == 0 {
         // Every segment begins with the log start and the hard state.
         let first = |kind| CraftedHeader { kind, index: 1, term: 1 };

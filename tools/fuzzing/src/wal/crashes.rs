@@ -127,7 +127,9 @@ fn a_failed_operation_stops_the_log_and_loses_nothing_that_was_synced() {
 /// The directory must then open with that snapshot, or be created again.
 #[test]
 fn an_interrupted_creation_never_loses_the_initial_snapshot() {
-    let (index, term, cluster) = (Index::new(40), Term::new(3), ClusterId::new(0xc2));
+    let index = Index::new(40);
+    let term = Term::new(3);
+    let cluster = ClusterId::new(0xc2);
     let options = || StorageOptions {
         data_dir: "data".into(),
         wal_dir: wal_dir(),

@@ -111,7 +111,8 @@ impl<'a> LogDamage<'a> {
         let original = &self.before[path];
         let end = end_of(original);
         let lost = (RECORDS..usize::try_from(end).unwrap()).step_by(SECTOR).any(|at| {
-            let (original, left) = (original.get(at..at + SECTOR), damaged.get(at..at + SECTOR));
+            let original = original.get(at..at + SECTOR);
+            let left = damaged.get(at..at + SECTOR);
             let blank = |left: &[u8]| left.iter().all(|byte| *byte == 0);
             original != left
                 && left.is_none_or(|left| has_valid_checksum(damaged, at) || blank(left))

@@ -165,7 +165,8 @@ impl LogHistory {
         assert!(node.metadata.index >= self.snapshot, "DUR-18: a snapshot is missing");
         // Allow up to two regular snapshots, one received snapshot, and one more for each failed
         // removal.
-        let (snapshots, counters) = (node.snapshots.list(), self.disk.counters());
+        let snapshots = node.snapshots.list();
+        let counters = self.disk.counters();
         assert!(snapshots.len() as u64 <= 3 + counters.failed_operations, "{snapshots:?}");
         for info in snapshots {
             let (header, sections) = node.snapshots.open(info.metadata.index)?;
@@ -175,7 +176,8 @@ impl LogHistory {
         self.states.truncate(found + 1);
         let state = &mut self.states[found];
         state.hard_state = state.recovered();
-        (self.durable, self.snapshot) = (found, node.metadata.index);
+        self.durable = found;
+        self.snapshot = node.metadata.index;
         self.commit = self.commit.max(self.snapshot);
         self.node = Some(node);
         self.record_ends();
@@ -243,8 +245,11 @@ impl LogHistory {
         term: Term,
         input: &mut CaseReader<'_>,
     ) -> Result<()> {
-        let (count, mut index) = (1 + input.below(4), first);
-        let (mut entries, mut states, mut state) = (Vec::new(), Vec::new(), self.newest());
+        let count = 1 + input.below(4);
+        let mut index = first;
+        let mut entries = Vec::new();
+        let mut states = Vec::new();
+        let mut state = self.newest();
         for _ in 0..count {
             let byte = input.byte();
             let kind = if byte & 0x80 != 0 { EntryKind::ConfChange } else { EntryKind::Normal };
@@ -307,7 +312,9 @@ impl LogHistory {
         let metadata = header.metadata.clone();
         let sender = open(&MemoryDisk::new())?.snapshots;
         let info = sender.write(&header, sections(index).map(Ok))?;
-        let (term, file_bytes, hash) = (metadata.term, info.file_bytes, info.hash);
+        let term = metadata.term;
+        let file_bytes = info.file_bytes;
+        let hash = info.hash;
         let node = self.node();
         let mut incoming =
             node.snapshots.receive(SnapshotFileId { index, term, file_bytes, hash })?;
@@ -318,7 +325,8 @@ impl LogHistory {
         incoming.finish()?;
         node.snapshots.adopt(&mut incoming)?;
         let mut state = self.newest();
-        (state.start, state.entries) = ((index, term), Vec::new());
+        state.start = (index, term);
+        state.entries = Vec::new();
         self.states.push(state.clone());
         state.hard_state = HardState { term, commit: index, ..HardState::default() };
         let hard_state = state.hard_state;
@@ -328,7 +336,8 @@ impl LogHistory {
         wal.install(&metadata)?;
         wal.append(&[], Some(&hard_state))?;
         self.sync()?;
-        (self.commit, self.snapshot) = (index, index);
+        self.commit = index;
+        self.snapshot = index;
         Ok(())
     }
 
@@ -366,7 +375,8 @@ const MAX_OPERATIONS: usize = 40;
 
 pub(super) fn header(index: Index, term: Term) -> SnapshotHeader {
     let metadata = SnapshotMetadata { index, term, conf: genesis().metadata.conf };
-    let (cluster, revision) = (genesis().cluster, Revision::new(1));
+    let cluster = genesis().cluster;
+    let revision = Revision::new(1);
     SnapshotHeader { format: Format::FIRST, cluster, metadata, revision, compacted: None }
 }
 

@@ -125,7 +125,8 @@ fn check_accepts_appends(disk: &MemoryDisk, mut node: OpenedStorage) {
         .entries
         .last()
         .map_or((node.metadata.index, node.metadata.term), |entry| (entry.index, entry.term));
-    let (index, data) = (last.0.next(), Bytes::from_static(b"next"));
+    let index = last.0.next();
+    let data = Bytes::from_static(b"next");
     if index == last.0 {
         return;
     }
@@ -148,8 +149,9 @@ fn check_damaged_log(input: &mut CaseReader<'_>) {
     for _ in 0..1 + input.below(4) {
         damage.damage_one_file(input);
     }
-    let (floor, has_changed, has_later_sectors) =
-        (damage.oldest_allowed_state(), damage.has_changed_files(), damage.has_sectors_after_end());
+    let floor = damage.oldest_allowed_state();
+    let has_changed = damage.has_changed_files();
+    let has_later_sectors = damage.has_sectors_after_end();
     super::inspect::inspect_all(&history.disk);
     match open(&history.disk) {
         Err(error) => {

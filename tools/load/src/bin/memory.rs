@@ -91,7 +91,8 @@ fn run(case: &str, count: u64) -> Result<(), Box<dyn Error>> {
     }
     let keys = if case == "full" { count } else { count / 10 };
     let (resident_after, used_after) = resident_and_allocated_bytes()?;
-    let (resident, used) = (resident_after - resident, used_after - used);
+    let resident = resident_after - resident;
+    let used = used_after - used;
     let overhead = used / keys.max(1) - KEY_BYTES - VALUE.len() as u64;
     println!(
         "{{\"case\":\"{case}\",\"keys\":{keys},\"resident_bytes\":{resident},\

@@ -102,7 +102,8 @@ impl<'a> ClientBench<'a> {
 
     /// Kills or pauses a process, and returns the time just before.
     fn fail(&self, process: &mut ChildProcess) -> BoxResult<f64> {
-        let (failed_at, pause) = (wall_clock_ms(), format!("kill -STOP {}", process.child.id()));
+        let failed_at = wall_clock_ms();
+        let pause = format!("kill -STOP {}", process.child.id());
         if !self.options.silent {
             process.child.kill()?;
         } else if !Command::new("sh").args(["-c", &pause]).status()?.success() {
@@ -133,7 +134,8 @@ pub(super) fn lead(store: Store) {
 pub(crate) fn run_holder() -> ClientResult<()> {
     run_task(async |task| {
         let store: Store = connect_to_all(&task).await?;
-        let (queue, gained) = (store.queue("jobs"), AtomicUsize::new(0));
+        let queue = store.queue("jobs");
+        let gained = AtomicUsize::new(0);
         let count = || (gained.fetch_add(1, Ordering::Relaxed) == SHARDS).then(print_time);
         queue.enqueue("x").id("only").await?;
         let jobs = queue.work(async |_job| {

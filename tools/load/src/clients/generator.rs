@@ -111,8 +111,8 @@ pub(crate) fn run_task(run: impl AsyncFnOnce(Value) -> ClientResult<Value>) -> C
 
 impl<C: LoadClient> ClientTask<C> {
     async fn fill(&self) -> ClientResult<Value> {
-        let (keys, mut fillers) =
-            (number(&self.input, "keys")?, JoinSet::<ClientResult<()>>::new());
+        let keys = number(&self.input, "keys")?;
+        let mut fillers = JoinSet::<ClientResult<()>>::new();
         for (first, client) in (0..).zip(connect::<C>(&self.input, FILLERS).await?) {
             let value = random_value(&self.input)?;
             fillers.spawn(async move {
@@ -127,7 +127,8 @@ impl<C: LoadClient> ClientTask<C> {
     }
 
     async fn puts(&self) -> ClientResult<Value> {
-        let (keys, value) = (number(&self.input, "keys")?, Arc::new(random_value(&self.input)?));
+        let keys = number(&self.input, "keys")?;
+        let value = Arc::new(random_value(&self.input)?);
         let clients = connect::<C>(&self.input, number(&self.input, "concurrency")?).await?;
         measure(&self.input, clients, move |client| {
             let value = value.to_vec();
@@ -137,7 +138,8 @@ impl<C: LoadClient> ClientTask<C> {
     }
 
     async fn gets(&self) -> ClientResult<Value> {
-        let (keys, length) = (number(&self.input, "keys")?, random_value(&self.input)?.len());
+        let keys = number(&self.input, "keys")?;
+        let length = random_value(&self.input)?.len();
         let clients = connect::<C>(&self.input, number(&self.input, "concurrency")?).await?;
         measure(&self.input, clients, move |client| async move {
             let found = client.get(key(fastrand::u64(..keys))).await?;
@@ -155,7 +157,8 @@ impl<C: LoadClient> ClientTask<C> {
         measure(&self.input, holders, move |holder| {
             let newest = Arc::clone(&newest);
             async move {
-                let ((session, client), mut is_newer) = (&*holder, false);
+                let (session, client) = &*holder;
+                let mut is_newer = false;
                 let hold = |token| is_newer = newest.swap(token, Ordering::Relaxed) < token;
                 client.with_lock(session, hold).await?;
                 if is_newer { Ok(()) } else { Err("the token has not risen".into()) }
@@ -167,7 +170,8 @@ impl<C: LoadClient> ClientTask<C> {
     /// Connects, and prints an empty result. The next line says that the member has failed. A new
     /// put then starts every few milliseconds, because an earlier one may wait for its timeout.
     async fn put_after_failure(&self) -> ClientResult<Value> {
-        let (client, mut puts) = (connect_to_all::<C>(&self.input).await?, JoinSet::new());
+        let client = connect_to_all::<C>(&self.input).await?;
+        let mut puts = JoinSet::new();
         client.put(key(0), Vec::new()).await?;
         println!("{}", json!({}));
         read_line()?;
@@ -206,7 +210,8 @@ impl<C: LoadClient> ClientTask<C> {
     /// Connects idle clients, and prints an empty result. The next line says that the member is
     /// dead. Each client then puts its key, and works again when it receives the event.
     async fn idle_clients(&self) -> ClientResult<Value> {
-        let (mut clients, mut connecting) = (Vec::new(), JoinSet::<ClientResult<_>>::new());
+        let mut clients = Vec::new();
+        let mut connecting = JoinSet::<ClientResult<_>>::new();
         let members = read_members::<C>(&self.input)?;
         for number in 0..number(&self.input, "connections")? {
             if connecting.len() == CONNECTING_CLIENTS {
@@ -214,7 +219,8 @@ impl<C: LoadClient> ClientTask<C> {
             }
             let (addresses, tls) = members.clone();
             connecting.spawn(async move {
-                let (client, key) = (C::connect(&addresses, tls).await?, format!("idle/{number}"));
+                let client = C::connect(&addresses, tls).await?;
+                let key = format!("idle/{number}");
                 let session = client.session(IDLE_TTL).await?;
                 let mut watcher = client.watch(key.clone()).await?;
                 client.put(key.clone(), Vec::new()).await?;
@@ -233,7 +239,8 @@ impl<C: LoadClient> ClientTask<C> {
         println!("{}", json!({}));
         read_line()?;
 
-        let (killed_at, mut recoveries) = (Instant::now(), JoinSet::<ClientResult<_>>::new());
+        let killed_at = Instant::now();
+        let mut recoveries = JoinSet::<ClientResult<_>>::new();
         for (client, key, session, event) in clients {
             recoveries.spawn(async move {
                 while client.put(key.clone(), Vec::new()).await.is_err() {
@@ -247,7 +254,8 @@ impl<C: LoadClient> ClientTask<C> {
         let recovered = recovered.map_err(|_| "some clients do not work again")?;
         // A new leader gives each lease its whole TTL again.
         sleep(IDLE_TTL + IDLE_TIME).await;
-        let (mut times, mut lost) = (LatencyHistogram::new(), 0);
+        let mut times = LatencyHistogram::new();
+        let mut lost = 0;
         for recovery in recovered {
             let (time, client, session) = recovery?;
             times.add(time);
@@ -294,7 +302,8 @@ pub(crate) fn print_time() {
 
 /// Returns a client for each caller. The connections go to the members in turn.
 pub(crate) async fn connect<C: LoadClient>(task: &Value, callers: u64) -> ClientResult<Vec<C>> {
-    let ((addresses, tls), mut clients) = (read_members::<C>(task)?, Vec::new());
+    let (addresses, tls) = read_members::<C>(task)?;
+    let mut clients = Vec::new();
     for address in addresses.iter().cycle().take(number(task, "connections")?.try_into()?) {
         clients.push(C::connect(std::slice::from_ref(address), tls.clone()).await?);
     }
@@ -316,7 +325,8 @@ pub(crate) async fn measure<
     // These stay connected, and keep their sessions, until all callers have ended.
     let callers: Vec<_> = callers.into_iter().map(Arc::new).collect();
     for caller in &callers {
-        let (caller, operation) = (Arc::clone(caller), operation.clone());
+        let caller = Arc::clone(caller);
+        let operation = operation.clone();
         tasks.spawn(async move {
             let mut latencies = LatencyHistogram::new();
             loop {

@@ -38,7 +38,8 @@ const GROUP: &str = "workers";
 
 /// Measures the workers of a stream, each time with a new server from the program `redis`.
 pub(super) fn measure_redis(options: &LoadOptions, redis: &Path) -> BoxResult<()> {
-    let (bench, dir) = (ClientBench { options, etcd: None }, cluster_dir(options));
+    let bench = ClientBench { options, etcd: None };
+    let dir = cluster_dir(options);
     for workers in options.concurrency(&[WORKERS]) {
         for _ in 0..options.repeat {
             drop(fs::remove_dir_all(&dir));
@@ -76,12 +77,14 @@ pub(crate) fn run_workers() -> ClientResult<()> {
 }
 
 async fn run_store_workers(task: &Value) -> ClientResult<Value> {
-    let (value, mut workers) = (Bytes::from(random_value(task)?), Vec::new());
+    let value = Bytes::from(random_value(task)?);
+    let mut workers = Vec::new();
     for store in generator::connect::<Store>(task, number(task, "concurrency")?).await? {
         workers.push((store.queue(QUEUE), store.session(TTL).await?));
     }
     generator::measure(task, workers, move |worker| {
-        let ((queue, session), value) = ((*worker).clone(), value.clone());
+        let (queue, session) = (*worker).clone();
+        let value = value.clone();
         async move {
             let length = value.len();
             check(do_job(queue, session, value).await? == length)
@@ -91,7 +94,8 @@ async fn run_store_workers(task: &Value) -> ClientResult<Value> {
 }
 
 async fn run_redis_workers(task: &Value, address: &str) -> ClientResult<Value> {
-    let (value, mut workers) = (Arc::new(random_value(task)?), Vec::new());
+    let value = Arc::new(random_value(task)?);
+    let mut workers = Vec::new();
     let create = ["XGROUP", "CREATE", QUEUE, GROUP, "$", "MKSTREAM"].map(str::as_bytes);
     RedisConnection::open(address).await?.request(&create).await?;
     for name in 0..number(task, "concurrency")? {
@@ -100,7 +104,8 @@ async fn run_redis_workers(task: &Value, address: &str) -> ClientResult<Value> {
     generator::measure(task, workers, move |worker| {
         let value = Arc::clone(&value);
         async move {
-            let (name, mut redis) = (&*worker.0, worker.1.lock().await);
+            let name = &*worker.0;
+            let mut redis = worker.1.lock().await;
             redis.request(&[b"XADD", QUEUE.as_bytes(), b"*", b"value", &value]).await?;
             // Each worker adds an entry before it reads one, so no read has to block.
             let read = ["XREADGROUP", "GROUP", GROUP, name, "COUNT", "1", "STREAMS", QUEUE, ">"];
@@ -134,7 +139,8 @@ impl RedisConnection {
             command.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
         }
         self.0.write_all(&command).await?;
-        let (mut missing, mut parts) = (1_usize, Vec::new());
+        let mut missing = 1_usize;
+        let mut parts = Vec::new();
         while missing > 0 {
             let mut line = String::new();
             self.0.read_line(&mut line).await?;

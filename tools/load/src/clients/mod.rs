@@ -99,7 +99,8 @@ impl ClientBench<'_> {
 
     /// Connects all clients to the leader or to a follower, and kills it.
     fn idle_clients(&self, role: &str) -> BoxResult<()> {
-        let (members, count) = (self.options.members, self.options.idle_clients);
+        let members = self.options.members;
+        let count = self.options.idle_clients;
         let mut cluster = ServerCluster::start(self.options, self.etcd.map(|it| it.0))?;
         let leader = cluster.leader()?;
         let at = (leader + usize::from(role != "leader")) % members;
@@ -176,9 +177,11 @@ impl ClientBench<'_> {
 fn receive_with_cpu(clients: &mut ChildProcess, servers: &[u32]) -> BoxResult<Value> {
     let all = [servers, &[clients.child.id()]].concat();
     let read = || (CpuTimes::read(&all), CpuTimes::read(servers).process);
-    let (begun, (before, servers_before)) = (Instant::now(), read());
+    let begun = Instant::now();
+    let (before, servers_before) = read();
     let mut result = clients.receive()?;
-    let (seconds, (after, servers_after)) = (begun.elapsed().as_secs_f64(), read());
+    let seconds = begun.elapsed().as_secs_f64();
+    let (after, servers_after) = read();
     let own = after.process - before.process;
     let ops = result["ops_per_s"].as_f64().ok_or("the result has no rate")? * seconds;
     result["own_cpu"] = json!(own / seconds);

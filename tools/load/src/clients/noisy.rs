@@ -44,7 +44,8 @@ const OFFENDERS: [Offender; 6] = [
 ];
 
 pub(super) fn measure(options: &LoadOptions) -> BoxResult<()> {
-    let (mut quiet_rate, mut faults) = (f64::NAN, Vec::new());
+    let mut quiet_rate = f64::NAN;
+    let mut faults = Vec::new();
     let is_chosen = |it: &Offender| options.offenders.as_ref().is_none_or(|all| all.contains(it));
     for (number, offender) in OFFENDERS.into_iter().enumerate() {
         if offender != Offender::None && !is_chosen(&offender) {
@@ -55,7 +56,8 @@ pub(super) fn measure(options: &LoadOptions) -> BoxResult<()> {
         let all = |name: &'static str| bystanders.iter().filter_map(move |it| it[name].as_f64());
         let rate = all("ops_per_s").sum::<f64>();
         quiet_rate = if offender == Offender::None { rate } else { quiet_rate };
-        let (peak_mb, limit_mb) = (all("peak_rss_mb").fold(0.0, f64::max), limit_mb(&options));
+        let peak_mb = all("peak_rss_mb").fold(0.0, f64::max);
+        let limit_mb = limit_mb(&options);
         let mut record = ResultRecord::new();
         record.set("workload", "noisy");
         record.set("offender", format!("{offender:?}").to_lowercase());
@@ -87,7 +89,10 @@ fn options_for(offender: Offender, options: &LoadOptions) -> LoadOptions {
 
 /// Returns the memory that `docs/reference/limits.md` gives for a member of this workload.
 fn limit_mb(options: &LoadOptions) -> f64 {
-    let (keys, log, pending, clients) = (64, 2 * 32, 3 * 64, 4 * 11);
+    let keys = 64;
+    let log = 2 * 32;
+    let pending = 3 * 64;
+    let clients = 4 * 11;
     f64::from(keys + options.value_memory_mib.unwrap_or(256) + log + pending + clients)
 }
 
@@ -101,7 +106,8 @@ fn run(options: &LoadOptions, offender: usize) -> BoxResult<(Value, Vec<Value>)>
         }
         cluster.serve(at)?;
     }
-    let (mut addresses, files) = (cluster.client_addresses.clone(), cluster.client_files());
+    let mut addresses = cluster.client_addresses.clone();
+    let files = cluster.client_files();
     addresses.rotate_left(follower);
     let mut offenders = ChildProcess::start(&mut own_command(options, OFFENDER_WORKLOAD)?)?;
     offenders.request(&json!((offender, &addresses, &files)))?;
@@ -202,7 +208,8 @@ impl Offenders {
                 }
             }
             Offender::Connections => {
-                let (tls, mut clients) = (self.tls(0)?, Vec::new());
+                let tls = self.tls(0)?;
+                let mut clients = Vec::new();
                 let connect = || quorate_tcp::connect(&self.input.1, tls.clone());
                 while let Ok(client) = connect().timeout(Duration::from_secs(2)).await {
                     clients.push(client);
@@ -228,7 +235,9 @@ impl Offenders {
         call: impl Fn(&Store) -> F + Clone + Send + 'static,
     ) {
         for _ in 0..callers {
-            let (store, call, calls) = (store.clone(), call.clone(), Arc::clone(&self.calls));
+            let store = store.clone();
+            let call = call.clone();
+            let calls = Arc::clone(&self.calls);
             tokio::spawn(async move {
                 loop {
                     let future = call(&store).into_future();

@@ -203,7 +203,8 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
             set_open_file_limit(Some(limit));
         }
         if line == "serve" {
-            let (tls, access) = (tls.for_clients(&clients)?, |_: &str| Some(Access::all()));
+            let tls = tls.for_clients(&clients)?;
+            let access = |_: &str| Some(Access::all());
             listeners.push(quorate_tcp::serve_clients(&node, &client_address, tls, access)?);
         }
         let is_ready = node.wait_ready(options.election).wait().is_ok();
@@ -222,7 +223,8 @@ fn free_addresses(count: usize) -> io::Result<[Vec<String>; 3]> {
 }
 
 fn http_get(address: &str, path: &str) -> io::Result<String> {
-    let (mut socket, mut response) = (TcpStream::connect(address)?, String::new());
+    let mut socket = TcpStream::connect(address)?;
+    let mut response = String::new();
     socket.set_read_timeout(Some(START_TIMEOUT))?;
     write!(socket, "GET {path} HTTP/1.0\r\n\r\n")?;
     socket.read_to_string(&mut response)?;

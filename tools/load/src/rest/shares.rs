@@ -35,7 +35,8 @@ const SMALL_WRITE_BYTES: usize = 512;
 
 /// Opens the member with `config`, and measures both shares.
 pub(super) fn measure(options: &LoadOptions, config: Config) -> BoxResult<(Node, ResultRecord)> {
-    let (written, sent) = (ByteCounter::default(), ByteCounter::default());
+    let written = ByteCounter::default();
+    let sent = ByteCounter::default();
     let dir = std::path::absolute(directory(options).join("snap"))?;
     let config = with_snapshots_on_request(config, snapshot_log_bytes(options))
         .snapshot_catchup_entries(0)

@@ -215,7 +215,8 @@ fn check_limits<'a>(all: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result
             return Err(format!("the name of a {kind} has {bytes} bytes (limit {MAX_NAME_BYTES})"));
         }
         if value.len() > MAX_RECORD_BYTES {
-            let (name, bytes) = (String::from_utf8_lossy(name), value.len());
+            let name = String::from_utf8_lossy(name);
+            let bytes = value.len();
             return Err(format!(
                 "the {kind} {name:?} needs {bytes} bytes (limit {MAX_RECORD_BYTES}): split it"
             ));

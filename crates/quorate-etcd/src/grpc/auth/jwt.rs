@@ -66,7 +66,9 @@ impl JwtKeys {
         };
         let public = public.context(invalid("pub-key"))?;
         let mut validation = Validation::new(algorithm);
-        (validation.leeway, validation.validate_nbf, validation.validate_aud) = (0, true, false);
+        validation.leeway = 0;
+        validation.validate_nbf = true;
+        validation.validate_aud = false;
         let keys = Self { algorithm, private, public, validation, ttl };
         if keys.private.is_some() {
             let probe = keys.sign(&json!({ "exp": u64::MAX })).ok().context(invalid("priv-key"))?;

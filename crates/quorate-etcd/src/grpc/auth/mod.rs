@@ -39,8 +39,8 @@ impl Auth for Services {
         &self,
         request: Request<pb::AuthenticateRequest>,
     ) -> RpcResult<pb::AuthenticateResponse> {
-        let (connection, is_starting) =
-            (ClientConnection::of(&request), StartingMember::marks(&request));
+        let connection = ClientConnection::of(&request);
+        let is_starting = StartingMember::marks(&request);
         let token = self.auth.log_in(request.into_inner(), &connection, is_starting).await?;
         Ok(Response::new(pb::AuthenticateResponse { header: self.current_header()?, token }))
     }
@@ -95,7 +95,8 @@ impl Auth for Services {
     ) -> RpcResult<pb::AuthUserGetResponse> {
         let name = &request.get_ref().name;
         let policy = self.read_policy(&request, |rights| rights.name == *name).await?;
-        let (header, roles) = (self.current_header()?, policy.user(name)?.roles);
+        let header = self.current_header()?;
+        let roles = policy.user(name)?.roles;
         Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
     }
 
@@ -169,7 +170,8 @@ impl Auth for Services {
         let holds = |it: &UserRights| it.user.as_ref().is_some_and(|it| it.roles.contains(name));
         let mut perm = self.read_policy(&request, holds).await?.role(name)?.key_permission;
         if name == ROOT {
-            let (perm_type, range_end) = (permission::Type::Readwrite.into(), "\0".into());
+            let perm_type = permission::Type::Readwrite.into();
+            let range_end = "\0".into();
             perm = vec![Permission { perm_type, key: Bytes::new(), range_end }];
         }
         let response = pb::AuthRoleGetResponse { header: self.current_header()?, perm };

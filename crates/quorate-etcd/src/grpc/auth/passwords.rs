@@ -81,7 +81,8 @@ impl PasswordHasher {
                  set no_password"
             )));
         }
-        let (password, cost) = (password.to_owned(), self.cost);
+        let password = password.to_owned();
+        let cost = self.cost;
         let work = move || bcrypt::hash_with_result(password, cost);
         let hash = run_on(&self.new_password_thread, work).await?;
         let hash = hash.map_err(|error| EtcdError::Other(Code::Internal, error.to_string()))?;
@@ -97,7 +98,8 @@ impl HashingPermit<'_> {
     ///
     /// If the runtime shuts down.
     pub async fn verify(&self, password: &[u8], hash: &[u8]) -> Result<bool, EtcdError> {
-        let (password, hash) = (password.to_vec(), parse(hash).map(str::to_owned));
+        let password = password.to_vec();
+        let hash = parse(hash).map(str::to_owned);
         let cost = self.hasher.cost;
         self.run(move || match hash {
             Some(hash) => bcrypt::verify(password, &hash).unwrap_or(false),

@@ -107,7 +107,8 @@ impl AuthPolicy {
         }
         let user: Option<User> = self.record(USER_ATTRIBUTES, name)?;
         let roles = user.as_ref().map_or(&[][..], |user| &user.roles);
-        let (mut access, mut bytes) = (Access::none(), 4 * ITEM_OVERHEAD_BYTES + 2 * name.len());
+        let mut access = Access::none();
+        let mut bytes = 4 * ITEM_OVERHEAD_BYTES + 2 * name.len();
         for name in roles {
             let role: Role = self.record(ROLE_ATTRIBUTES, name)?.unwrap_or_default();
             bytes += 4 * role.encoded_len() + (role.key_permission.len() + 1) * ITEM_OVERHEAD_BYTES;
@@ -183,8 +184,8 @@ impl UserRights {
         if !self.name.is_empty() || self.access.is_some() {
             return self;
         }
-        let (store, (name, login_id)) =
-            (self.store.with_share(connection.id()), Default::default());
+        let store = self.store.with_share(connection.id());
+        let (name, login_id) = Default::default();
         Arc::new(Self { store, name, user: None, access: None, login_id })
     }
 

@@ -82,7 +82,8 @@ impl TokenUses {
             return false;
         }
         if self.recent.len() >= MAX_TOKENS || now_ms.abs_diff(self.moved_at_ms) >= ttl_ms {
-            (self.older, self.moved_at_ms) = (std::mem::take(&mut self.recent), now_ms);
+            self.older = std::mem::take(&mut self.recent);
+            self.moved_at_ms = now_ms;
         }
         self.recent.insert(token, now_ms);
         true

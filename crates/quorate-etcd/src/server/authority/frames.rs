@@ -114,7 +114,8 @@ enum BlockError {
 
 /// Returns the length of the frames of the header block at the start of `input`, and the block.
 fn read_block(first: FrameHeader, input: &[u8]) -> Result<(usize, Cow<'_, [u8]>), BlockError> {
-    let (mut fragments, mut rest) = ([[].as_slice(); MAX_BLOCK_FRAMES], input);
+    let mut fragments = [[].as_slice(); MAX_BLOCK_FRAMES];
+    let mut rest = input;
     for index in 0..MAX_BLOCK_FRAMES {
         let header = FrameHeader::parse(rest).ok_or(BlockError::Incomplete)?;
         let is_expected =
@@ -124,7 +125,8 @@ fn read_block(first: FrameHeader, input: &[u8]) -> Result<(usize, Cow<'_, [u8]>)
         }
         let payload = rest[FRAME_HEADER_BYTES..].split_at_checked(header.payload_bytes);
         let (payload, after) = payload.ok_or(BlockError::Incomplete)?;
-        (fragments[index], rest) = (header.fragment(payload).ok_or(BlockError::Invalid)?, after);
+        fragments[index] = header.fragment(payload).ok_or(BlockError::Invalid)?;
+        rest = after;
         if header.flags & END_HEADERS != 0 {
             let block = if index == 0 { fragments[0].into() } else { fragments.concat().into() };
             return Ok((input.len() - rest.len(), block));
@@ -135,13 +137,16 @@ fn read_block(first: FrameHeader, input: &[u8]) -> Result<(usize, Cow<'_, [u8]>)
 
 /// Returns the frames of a header block. They have no padding and no priority, which `h2` ignores.
 fn write_block(first: FrameHeader, block: &[u8]) -> Vec<u8> {
-    let (mut frames, mut fragments) = (Vec::new(), block.chunks(MAX_PAYLOAD_BYTES).peekable());
-    let (mut kind, mut flags) = (HEADERS, first.flags & END_STREAM);
+    let mut frames = Vec::new();
+    let mut fragments = block.chunks(MAX_PAYLOAD_BYTES).peekable();
+    let mut kind = HEADERS;
+    let mut flags = first.flags & END_STREAM;
     while let Some(fragment) = fragments.next() {
         flags |= if fragments.peek().is_none() { END_HEADERS } else { 0 };
         FrameHeader { payload_bytes: fragment.len(), kind, flags, ..first }.write(&mut frames);
         frames.extend_from_slice(fragment);
-        (kind, flags) = (CONTINUATION, 0);
+        kind = CONTINUATION;
+        flags = 0;
     }
     frames
 }

@@ -33,7 +33,9 @@ pub(super) struct AuthorityEntries(u128);
 impl AuthorityEntries {
     /// Returns a block in which the invalid authorities are replaced, if `block` has any.
     pub(super) fn repair(&mut self, block: &[u8]) -> Option<Vec<u8>> {
-        let (mut repaired, mut copied, mut rest) = (Vec::new(), 0, block);
+        let mut repaired = Vec::new();
+        let mut copied = 0;
+        let mut rest = block;
         while let Some(&first) = rest.first() {
             let start = block.len() - rest.len();
             // If the block is malformed, `h2` closes the connection.

@@ -50,7 +50,9 @@ impl<S> AuthorityRepair<S> {
             self.incomplete.extend_from_slice(new);
         }
         let input = if is_continued { &self.incomplete } else { new };
-        let (mut usable, mut end, mut scanned) = (0, 0, Vec::new());
+        let mut usable = 0;
+        let mut end = 0;
+        let mut scanned = Vec::new();
         while let Some((length, repaired)) = self.scanner.scan(&input[end..]) {
             match repaired {
                 Some(frames) => scanned.extend(frames),

@@ -36,7 +36,8 @@ struct RandomClient {
 
 impl RandomClient {
     fn new(seed: u64) -> Self {
-        let (rng, sent) = (Rng::with_seed(seed), PREFACE.to_vec());
+        let rng = Rng::with_seed(seed);
+        let sent = PREFACE.to_vec();
         let mut client = Self { rng, table: VecDeque::new(), table_bytes: 4096, sent };
         client.frame(4, 0, 0, b"");
         client
@@ -120,7 +121,8 @@ impl RandomClient {
     }
 
     fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-        let (payload_bytes, stream) = (payload.len(), stream.to_be_bytes());
+        let payload_bytes = payload.len();
+        let stream = stream.to_be_bytes();
         FrameHeader { payload_bytes, kind, flags, stream }.write(&mut self.sent);
         self.sent.extend(payload);
     }
@@ -139,7 +141,8 @@ fn integer(block: &mut Vec<u8>, first: u8, bits: u8, value: usize) {
 
 /// Returns what the server reads from `sent` with buffers of random sizes.
 async fn repaired(sent: &[u8], rng: &mut Rng) -> Vec<u8> {
-    let (mut input, mut output) = (AuthorityRepair::new(sent), Vec::new());
+    let mut input = AuthorityRepair::new(sent);
+    let mut output = Vec::new();
     let largest = 1 << rng.u8(..14);
     loop {
         let mut buffer = vec![0; rng.usize(1..=largest)];
@@ -153,10 +156,11 @@ async fn repaired(sent: &[u8], rng: &mut Rng) -> Vec<u8> {
 #[tokio::test]
 async fn h2_accepts_every_authority_and_receives_the_valid_ones() {
     for seed in 0..repetitions(100) {
-        let (mut client, mut expected) = (RandomClient::new(seed), Vec::new());
+        let mut client = RandomClient::new(seed);
+        let mut expected = Vec::new();
         for stream in (1..120).step_by(2) {
-            let (valid, long) =
-                (VALID[client.rng.usize(..4)], vec![b'/'; client.rng.usize(1..5000)]);
+            let valid = VALID[client.rng.usize(..4)];
+            let long = vec![b'/'; client.rng.usize(1..5000)];
             let (sent, received) = match client.rng.usize(..14) {
                 index @ ..8 => (INVALID[index], "!"),
                 8 => (&*long, "!"),
@@ -220,7 +224,8 @@ async fn damaged_frames_cause_no_panic() {
 #[test]
 fn an_endless_header_block_is_not_kept() {
     for payload_bytes in [0, 16 << 10, 1 << 20] {
-        let (mut client, payload) = (RandomClient::new(0), vec![0x83; payload_bytes]);
+        let mut client = RandomClient::new(0);
+        let payload = vec![0x83; payload_bytes];
         client.frame(HEADERS, 0, 1, &payload);
         (0..9).for_each(|_| client.frame(CONTINUATION, 0, 1, &payload));
         let mut repair = AuthorityRepair::new(());

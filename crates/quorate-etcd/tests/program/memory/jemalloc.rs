@@ -93,7 +93,8 @@ async fn small_keys_stay_within_the_limit_for_each_version() {
     let member = MeasuredMember::start();
     let mut client = kv_client(member.channel.clone());
     let put = |key: usize| {
-        let (key, value) = (format!("{:016}", key * 7919 % KEYS).into(), vec![7; 16].into());
+        let key = format!("{:016}", key * 7919 % KEYS).into();
+        let value = vec![7; 16].into();
         let put = pb::PutRequest { key, value, ..pb::PutRequest::default() };
         pb::RequestOp { request: Some(request_op::Request::RequestPut(put)) }
     };

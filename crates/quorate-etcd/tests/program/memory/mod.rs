@@ -25,7 +25,8 @@ struct MeasuredMember {
 
 impl MeasuredMember {
     fn start() -> Self {
-        let (dir, member) = (tempfile::tempdir().unwrap(), MemberAddresses::standalone("http"));
+        let dir = tempfile::tempdir().unwrap();
+        let member = MemberAddresses::standalone("http");
         let (program, channel) = member.start_ready(dir.path(), "");
         Self { program, channel, address: member.client, _dir: dir }
     }
@@ -34,7 +35,8 @@ impl MeasuredMember {
     async fn put_all(&self, keys: impl Iterator<Item = usize>) -> i64 {
         let mut revision = 0;
         for key in keys {
-            let (key, value) = (format!("{key}").into(), vec![7; MIB].into());
+            let key = format!("{key}").into();
+            let value = vec![7; MIB].into();
             let request = pb::PutRequest { key, value, ..pb::PutRequest::default() };
             let response = KvClient::new(self.channel.clone()).put(request).await.unwrap();
             revision = response.into_inner().header.unwrap().revision;

@@ -70,7 +70,8 @@ struct ConsumerCalls {
 
 impl JobCalls {
     pub fn begin_enqueue(&mut self, queue: &Bytes, value: Bytes, not_before: Duration) {
-        let (queue, outcome) = (queue.clone(), EnqueueOutcome::Unknown);
+        let queue = queue.clone();
+        let outcome = EnqueueOutcome::Unknown;
         self.enqueues.insert(value, EnqueueCall { queue, not_before, outcome });
     }
 
@@ -166,7 +167,8 @@ impl JobCalls {
 
     /// Checks the ending of a claim, and the writes of its consumer.
     fn check_claim(&self, model: &Model, job: &JobHistory, claim: &ClaimHistory) -> CheckOutcome {
-        let (calls, ending) = (self.deliveries.get(&claim.token), claim.ending());
+        let calls = self.deliveries.get(&claim.token);
+        let ending = claim.ending();
         let was_requested = self.requested(claim).is_some();
         if ending == Some(ClaimEnding::Failed) && !was_requested && !is_undecodable(job) {
             return Err(format!("job invariant 6: {claim:?} of {job:?} has cost an attempt"));
@@ -227,7 +229,8 @@ fn is_undecodable(job: &JobHistory) -> bool {
 fn writes(model: &Model, job: &JobHistory, key: &str, token: Revision) -> Vec<Revision> {
     let prefix = reserved_prefix(&job.name.queue).expect("the directory of a queue is reserved");
     let scope = prefix.split(|byte| *byte == 0xff).next().unwrap_or_default();
-    let (key, token) = ([scope, key.as_bytes()].concat(), token.to_string());
+    let key = [scope, key.as_bytes()].concat();
+    let token = token.to_string();
     let own =
         model.changes_of(&key).filter(|it| it.kv.as_ref().is_some_and(|kv| kv.value == token));
     own.map(|change| change.at.0).collect()

@@ -85,7 +85,8 @@ impl StoredJobs {
             }
         };
         let JobRecord { order, attempts, id_window, since, until, claim } = JobRecord::of(kv);
-        let (token, lease) = (kv.create_revision(), kv.lease());
+        let token = kv.create_revision();
+        let lease = kv.lease();
         Ok(Some(ReferenceJob {
             state,
             value,

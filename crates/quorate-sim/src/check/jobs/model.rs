@@ -117,7 +117,8 @@ impl ReferenceJobs {
     // ---- time
 
     pub fn advance(&mut self, term: Term, millis: u64) {
-        (self.clock, self.last_tick_term) = (self.clock + millis, term);
+        self.clock = self.clock + millis;
+        self.last_tick_term = term;
     }
 
     /// Begins a command. All its spans count from the current time.
@@ -201,7 +202,8 @@ impl ReferenceJobs {
         position: EnqueuePosition,
         handled: &BTreeSet<JobName>,
     ) -> bool {
-        let (queue, at) = (&command.queue, position.0);
+        let queue = &command.queue;
+        let at = position.0;
         let named = |id: &Bytes, is_in: fn(JobState) -> bool| {
             let name = JobName::new(queue, id);
             Vec::from_iter(self.jobs.get(&name).filter(|job| is_in(job.state)).map(|_| name))
@@ -240,7 +242,8 @@ impl ReferenceJobs {
         let mut ready: Vec<_> =
             self.of_queue(queue).filter(|(_, job)| job.state == JobState::Ready).collect();
         ready.sort_by_key(|(_, job)| (job.priority, job.enqueued));
-        let (name, has_more) = (ready.first()?.0.clone(), ready.len() > 1);
+        let name = ready.first()?.0.clone();
+        let has_more = ready.len() > 1;
         let job = self.enter(&name, JobState::Claimed, time_limit);
         job.claim = Some(ReferenceClaim { token, lease, tag, policy });
         let job = job.clone();
@@ -256,7 +259,8 @@ impl ReferenceJobs {
             (revision, 0) => (format!("~{revision:016x}").into(), 0),
             (revision, position) => (format!("~{revision:016x}-{position:04x}").into(), 0),
         };
-        let (name, priority) = (JobName::new(queue, &id), new.priority);
+        let name = JobName::new(queue, &id);
+        let priority = new.priority;
         if self.jobs.contains_key(&name) {
             return false;
         }
@@ -274,7 +278,8 @@ impl ReferenceJobs {
         };
         self.jobs.insert(name.clone(), job);
         self.wait(&name, new.delay);
-        let (value, claims) = (new.value.clone(), Vec::new());
+        let value = new.value.clone();
+        let claims = Vec::new();
         let history = JobHistory { name, value, priority, claims, was_retried: false };
         self.histories.insert(enqueued, history);
         true
@@ -288,7 +293,8 @@ impl ReferenceJobs {
                 self.end_claim(name, ClaimEnding::Acked, at);
                 let window = self.jobs[name].id_window;
                 let job = self.enter(name, JobState::Done, window);
-                (job.value, job.error) = (None, None);
+                job.value = None;
+                job.error = None;
                 if window == 0 {
                     self.remove(name);
                 }
@@ -315,7 +321,8 @@ impl ReferenceJobs {
             JobChange::Retry { .. } => {
                 let job = self.edit(name);
                 if job.state == JobState::Dead {
-                    (job.attempts, job.error) = (0, None);
+                    job.attempts = 0;
+                    job.error = None;
                 }
                 let enqueued = job.enqueued;
                 self.histories.entry(enqueued).and_modify(|it| it.was_retried = true);
@@ -347,7 +354,8 @@ impl ReferenceJobs {
     ) {
         let policy = self.end_claim(name, ending, at).expect("the job is claimed").policy;
         let job = self.edit(name);
-        (job.attempts, job.error) = (job.attempts + 1, Some(reason));
+        job.attempts = job.attempts + 1;
+        job.error = Some(reason);
         let max = u64::from(policy.max_backoff);
         let first = u64::from(policy.first_backoff).min(max);
         let backoff = (1..job.attempts).fold(first, |backoff, _| (2 * backoff).min(max));
@@ -369,7 +377,8 @@ impl ReferenceJobs {
         at: Revision,
     ) -> Option<ReferenceClaim> {
         let job = self.edit(name);
-        let (claim, enqueued) = (job.claim.take()?, job.enqueued);
+        let claim = job.claim.take()?;
+        let enqueued = job.enqueued;
         if let Some(last) = self.histories.get_mut(&enqueued).and_then(|it| it.claims.last_mut()) {
             last.end = Some((ending, at));
         }
@@ -384,7 +393,9 @@ impl ReferenceJobs {
     fn enter(&mut self, name: &JobName, state: JobState, span: u64) -> &mut ReferenceJob {
         let now = self.now;
         let job = self.edit(name);
-        (job.state, job.since, job.until) = (state, now, (span > 0).then_some(now + span));
+        job.state = state;
+        job.since = now;
+        job.until = (span > 0).then_some(now + span);
         job
     }
 
@@ -406,7 +417,8 @@ impl ReferenceJobs {
             self.changed.entry(name).or_default();
         }
         for (name, choices) in std::mem::take(&mut self.changed) {
-            let (actual, mut expected) = (stored.get(&name)?, self.jobs.get_mut(&name));
+            let actual = stored.get(&name)?;
+            let mut expected = self.jobs.get_mut(&name);
             if let (Some(actual), Some(expected)) = (&actual, &mut expected) {
                 choices.adopt(actual, expected);
             }

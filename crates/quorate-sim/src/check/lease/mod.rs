@@ -218,9 +218,10 @@ impl Leases {
             let Some(record) = self.leases.get(&claim.lease) else { continue };
             let Some(ended) = &record.ended else { continue };
             let Some(at) = ended.clocks.get(&claim.node).copied() else { continue };
-            let (LeaseClaim { node, lease, latest, .. }, LeaseEnd { by, true_time, .. }) =
-                (claim, ended);
-            let (latest, true_time) = (*latest, Duration::from_nanos(true_time.nanos()));
+            let LeaseClaim { node, lease, latest, .. } = claim;
+            let LeaseEnd { by, true_time, .. } = ended;
+            let latest = *latest;
+            let true_time = Duration::from_nanos(true_time.nanos());
             let over = latest.since(at);
             if latest > at && !record.revoked && !self.unreliable_clocks {
                 return Err(format!(

@@ -24,7 +24,8 @@ impl MembersChecker {
 
     fn check_proposal(&self, core: &NodeCore, entry: &Entry) -> CheckOutcome {
         let view = core.inspect().expect("a leader is a member");
-        let (id, index) = (core.address().node, entry.index);
+        let id = core.address().node;
+        let index = entry.index;
         let mut open = view.log.entries.iter_from(view.log.commit.next().get());
         if open.any(|other| other.kind == EntryKind::ConfChange && other.index < index) {
             return Err(format!("invariant 1: change {index} follows an uncommitted change"));
@@ -100,7 +101,8 @@ impl MembersChecker {
 
     fn is_allowed_count(&self, change: &MemberChange, new: usize) -> bool {
         let MemberChange::MoveVotes { promoted, demoted, .. } = change else { return true };
-        let (old, target) = (self.conf.voters.len(), self.members.target_voters());
+        let old = self.conf.voters.len();
+        let target = self.members.target_voters();
         let replaces = |id: &NodeId| self.members.get(*id).is_some_and(|it| it.replaces.is_some());
         let is_exchange = promoted.len() == demoted.len() || promoted.iter().any(replaces);
         // The only voter and its successor vote together for a moment.

@@ -103,7 +103,8 @@ impl Model {
                 // a model of their own.
                 ChosenOp::Op(OpCommand::Txn(_) | OpCommand::Job(_)) => continue,
                 ChosenOp::Txn(branch) => {
-                    let (revision, responses) = (Revision::default(), self.run(branch, at));
+                    let revision = Revision::default();
+                    let responses = self.run(branch, at);
                     CallResponse::Txn { revision, succeeded: branch.succeeded, responses }
                 }
             });

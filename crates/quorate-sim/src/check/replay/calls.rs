@@ -154,7 +154,8 @@ impl Replay {
                 unknown.remove(at);
                 continue;
             }
-            let (index, op) = (write.index, &write.op);
+            let index = write.index;
+            let op = &write.op;
             return Err(match calls.iter().find(|call| write.matches_call(call)) {
                 Some(call) => format!("SEL-12, INV-6: entry {index} applied this write: {call}"),
                 None => format!("INV-1: no call explains entry {index}: {op}"),

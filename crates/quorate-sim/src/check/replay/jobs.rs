@@ -25,7 +25,8 @@ pub(super) const REBUILD_INTERVAL: u64 = 128;
 impl Replay {
     /// Copies the jobs with which a cluster begins.
     pub(super) fn initialize_jobs(&mut self, machine: &StateMachine) -> CheckOutcome {
-        let (snapshot, clock) = (machine.snapshot(), machine.leases().clock());
+        let snapshot = machine.snapshot();
+        let clock = machine.leases().clock();
         let names = snapshot.records().flatten().filter_map(|it| self.stored_jobs.apply(&it));
         let names = names.collect();
         self.jobs =
@@ -140,10 +141,11 @@ impl Replay {
         actual: &[JobOutcome],
         at: Revision,
     ) -> bool {
-        let (written, mut position) = (self.written_jobs(at), 0);
+        let written = self.written_jobs(at);
+        let mut position = 0;
         let is_correct = |(command, actual): (&&JobCommand, &JobOutcome)| {
-            let (own, has_changed) =
-                (position, self.jobs.execute(command, (at, position), &written));
+            let own = position;
+            let has_changed = self.jobs.execute(command, (at, position), &written);
             position += u16::from(is_enqueue(command));
             (actual.position, actual.has_changed) == (own, has_changed)
                 && (actual.revision == at || (!has_changed && actual.revision.next() == at))

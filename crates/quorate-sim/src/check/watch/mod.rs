@@ -257,7 +257,8 @@ impl WatcherCheck {
         event: &DeliveredEvent,
         before: Option<Position>,
     ) -> Result<Position, String> {
-        let (key, revision) = (event.key(), event.revision);
+        let key = event.key();
+        let revision = event.revision;
         let name = format!("\"{}\" at {revision}", key.escape_ascii());
         if !self.options.selects_event(key, event.is_put) {
             return Err(format!(
@@ -321,7 +322,8 @@ impl WatcherCheck {
         upto: Revision,
         is_fragment: bool,
     ) -> CheckOutcome {
-        let (next, member_revision) = (self.next, replay.member(self.node).revision);
+        let next = self.next;
+        let member_revision = replay.member(self.node).revision;
         if delivered.is_empty() {
             if !self.options.reports_progress && !self.requested {
                 return Err(format!("filtered (WAT-20): unrequested empty batch up to {upto}"));
@@ -410,7 +412,8 @@ impl WatcherCheck {
             }
             return Ok(());
         };
-        let (key, (revision, _)) = (missing.key.escape_ascii(), missing.at);
+        let key = missing.key.escape_ascii();
+        let (revision, _) = missing.at;
         let begun = delivered.last().map(|event| event.revision);
         let begun = begun.or(Some(self.next).filter(|_| self.fragment_events > 0));
         if matched < delivered.len() {
@@ -432,7 +435,8 @@ impl WatcherCheck {
     /// Checks the reason why the watcher ends.
     pub fn end(&mut self, replay: &Replay, ended: EndReason) -> CheckOutcome {
         let member = replay.member(self.node);
-        let (first, next) = (self.first, self.next);
+        let first = self.first;
+        let next = self.next;
         self.ended = Some(ended);
         let why = match ended {
             EndReason::Unreadable => return Ok(()),
@@ -477,7 +481,8 @@ impl WatcherCheck {
         }
         let newest = member.revision;
         let missing = self.expected_events(replay, newest, false).into_iter().next()?;
-        let (key, (revision, _)) = (missing.key.escape_ascii(), missing.at);
+        let key = missing.key.escape_ascii();
+        let (revision, _) = missing.at;
         Some(format!("complete (INV-8, WAT-34): never delivered \"{key}\" at {revision}"))
     }
 

@@ -139,7 +139,8 @@ fn a_removed_member_halts_although_all_members_that_it_knows_have_rejoined() {
 fn a_healing_member_is_removed_if_another_replacement_supersedes_it() {
     for is_copy in [true, false] {
         let scenario = MemberScenario::with(3, |config| config.promotion_delay(ELECTION * 9));
-        let (old, copy) = (scenario.id_of("c"), copy_between_writes(&scenario, true));
+        let old = scenario.id_of("c");
+        let copy = copy_between_writes(&scenario, true);
         restart_c_with_disk(&scenario, &if is_copy { copy } else { MemoryDisk::new() });
         scenario.wait_until(|| {
             scenario.satisfies("c", |it| it.inspector().is_member() && it.address().node != old)

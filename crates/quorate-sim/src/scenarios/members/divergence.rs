@@ -16,7 +16,8 @@ impl MemberScenario {
             node.running_mut().unwrap().driver.core.corrupt_state(b"wrong", value.as_bytes());
         })
         .unwrap();
-        let (position, mut world) = (self.position(name).unwrap(), self.shared.world.lock());
+        let position = self.position(name).unwrap();
+        let mut world = self.shared.world.lock();
         world.remove_checkers(&["state", "replay"]);
         world.notify_damaged(position);
     }
@@ -63,7 +64,8 @@ impl MemberScenario {
 fn a_diverged_follower_of_an_idle_cluster_stops_serving_and_heals() {
     let it = MemberScenario::with(3, with_checks);
     it.put("a", 3);
-    let (before, store) = (it.ids(), it.store("c").unwrap());
+    let before = it.ids();
+    let store = it.store("c").unwrap();
     let mut waiting = store.watch(KeyRange::key("other")).start().unwrap();
     let mut unpolled = store.watch(KeyRange::key("key")).start().unwrap();
     // The revision of `c` is then higher than that of the snapshot which heals it.

@@ -69,8 +69,8 @@ fn a_cluster_serves_nothing_until_a_majority_of_its_replicas_vote() {
 /// Partitions the replicas into `groups`, founds a cluster in each, and heals the network.
 fn found_in_groups(count: usize, groups: &[&str]) -> MemberScenario {
     let it = MemberScenario::unfounded(count, |config| config);
-    let (names, group_of) =
-        (it.names(), |name: &str| groups.iter().position(|it| it.contains(name)));
+    let names = it.names();
+    let group_of = |name: &str| groups.iter().position(|it| it.contains(name));
     for (from, to) in names.iter().flat_map(|from| names.iter().map(move |to| (from, to))) {
         if group_of(from) != group_of(to) {
             it.cut(from, to).unwrap();

@@ -31,7 +31,9 @@ fn damaged_files_stay_in_place_until_a_quorum_has_agreed() {
     let it = MemberScenario::new(3);
     it.put("c", 3);
     it.damage("c");
-    let (old, before, log) = (it.id_of("c"), it.files("c"), it.contents("c", ".wal"));
+    let old = it.id_of("c");
+    let before = it.files("c");
+    let log = it.contents("c", ".wal");
     it.start_and_wait("c");
     // Let the leader receive the request from `c`, then cut the link so that it cannot commit.
     it.wait_until(|| it.satisfies("a", |core| core.inspector().pending_writes() > 0));
@@ -53,7 +55,8 @@ fn a_crash_at_each_disk_operation_of_a_healing_loses_no_file() {
             let it = MemberScenario::new(3);
             it.put("c", 3);
             it.damage("c");
-            let (log, snapshots) = (it.contents("c", ".wal"), it.contents("c", ".snapshot"));
+            let log = it.contents("c", ".wal");
+            let snapshots = it.contents("c", ".snapshot");
             it.start_and_wait("c");
             let is_interrupted = it.interrupt_creation("c", *operations, power(*operations));
             it.settle_with_voters("a b c");

@@ -54,7 +54,8 @@ impl MemberScenario {
     /// Returns the offset of a value in each history file of a member that has it.
     fn find_value(&self, name: &str, letter: u8) -> Vec<(std::path::PathBuf, usize)> {
         let find = |bytes: &[u8]| bytes.windows(100).position(|it| it == [letter; 100]);
-        let (disk, files) = (self.disk(name), self.with_machine(name, |it| it.files(HISTORY)));
+        let disk = self.disk(name);
+        let files = self.with_machine(name, |it| it.files(HISTORY));
         let found =
             |path: std::path::PathBuf| Some((path.clone(), disk.look(&path, find).unwrap()?));
         files.unwrap().into_iter().filter_map(found).collect()
@@ -255,7 +256,8 @@ fn a_call_does_not_wait_for_values_beyond_its_timeout() {
     let scenario = MemberScenario::with(3, on_disk);
     scenario.put_value("k", b'x');
     scenario.evict_all();
-    let (store, timeout) = (scenario.store("c").unwrap(), HEARTBEAT);
+    let store = scenario.store("c").unwrap();
+    let timeout = HEARTBEAT;
     scenario.with_machine("c", |node| node.slow = ELECTION / 2).unwrap();
     let started = scenario.clock().now();
     let error = scenario.block_on(store.get("k").timeout(timeout)).unwrap().unwrap_err();
@@ -280,7 +282,8 @@ fn a_backlog_of_entries_that_wait_for_the_disk_drains() {
     let succeeded = Arc::new(Mutex::new(0));
     for number in 0..WRITES {
         let txn = scenario.store("a").unwrap().txn().when(Compare::value("k").equals(value(b'x')));
-        let (txn, succeeded) = (txn.then(Op::put(format!("{number}"), "1")), succeeded.clone());
+        let txn = txn.then(Op::put(format!("{number}"), "1"));
+        let succeeded = succeeded.clone();
         scenario.spawn(async move {
             let response = txn.await.unwrap();
             *succeeded.lock() += u64::from(response.succeeded());

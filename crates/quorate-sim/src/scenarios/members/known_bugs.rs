@@ -252,7 +252,8 @@ fn a_snapshot_right_after_a_change_contains_it() {
     let snapshot = || scenario.inspect("a", |core| core.status().snapshot_index);
     let is_right_after_a_change = |round: &u32| {
         scenario.put("a", u64::from(round % 5));
-        let (members, id) = (scenario.at("b"), scenario.id_of("c"));
+        let members = scenario.at("b");
+        let id = scenario.id_of("c");
         let change = if round.is_multiple_of(2) { members.demote(id) } else { members.promote(id) };
         scenario.finish(change).unwrap();
         scenario.advance(HEARTBEAT);
@@ -260,7 +261,8 @@ fn a_snapshot_right_after_a_change_contains_it() {
         snapshot().next() >= scenario.list("a").version
     };
     let round = (0..100).find(is_right_after_a_change).unwrap();
-    let (index, voters) = (snapshot(), if round.is_multiple_of(2) { "a b" } else { "a b c" });
+    let index = snapshot();
+    let voters = if round.is_multiple_of(2) { "a b" } else { "a b c" };
     scenario.restart("a");
     assert_eq!(scenario.inspect("a", |core| core.inspect().unwrap().log.base.index), index);
     assert_eq!(scenario.voters("a"), voters);

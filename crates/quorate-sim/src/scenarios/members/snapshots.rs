@@ -55,7 +55,8 @@ fn a_caller_gets_no_partial_response_if_its_member_installs_a_snapshot_during_it
     scenario.advance(ELECTION);
     scenario.cut_and_drop("a", "c");
     let ops = (Op::get("k/0"), Op::delete(KeyRange::prefix("k/")));
-    let (txn, result) = (scenario.store("c").unwrap().txn().then(ops), Arc::new(Mutex::new(None)));
+    let txn = scenario.store("c").unwrap().txn().then(ops);
+    let result = Arc::new(Mutex::new(None));
     let slot = Arc::clone(&result);
     scenario.spawn(async move {
         let response = txn.timeout(ELECTION * 60).await;

@@ -34,7 +34,8 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
     it.advance(ELECTION * 2);
     assert_eq!(it.inspect("a", NodeCore::term), term);
     it.with_machine("c", |node| node.disk.set_capacity(Some(node.disk.used()))).unwrap();
-    let (store, large) = (it.store("a").unwrap(), vec![0; 200 << 10]);
+    let store = it.store("a").unwrap();
+    let large = vec![0; 200 << 10];
     (0..20).for_each(|_| drop(it.block_on(store.put("large", large.clone())).unwrap().unwrap()));
     it.advance(ELECTION);
     assert_eq!(end_attack(&it), Vec::from_iter(1..=15));
@@ -145,9 +146,11 @@ fn a_stranger_cannot_block_an_unknown_id_at_a_member_without_a_leader() {
     let it = MemberScenario::new(3);
     ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
     it.restart("c");
-    let (victim, node) = (it.inspect("c", |core| *core.address()), NodeId::new(9));
+    let victim = it.inspect("c", |core| *core.address());
+    let node = NodeId::new(9);
     let position = it.position("c").unwrap();
-    let (name, address) = ("a".to_owned(), "a".to_owned());
+    let name = "a".to_owned();
+    let address = "a".to_owned();
     let hello = EnvelopeBody::Hello(Box::new(Hello { name, address, ..Hello::default() }));
     let hello = hello.seal(&EnvelopeAddress { node, ..victim }, victim.node, victim.incarnation);
     for _ in 0..2 {

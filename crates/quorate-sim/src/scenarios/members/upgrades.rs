@@ -86,8 +86,10 @@ impl MemberScenario {
     /// Delivers a hello in the name of a running member, after `change` has modified it.
     fn forge_hello(&self, from: &str, to: &str, change: impl FnOnce(&mut Hello)) {
         let (sender, mut hello) = self.inspect(from, |core| {
-            let (name, address) = (from.to_owned(), from.to_owned());
-            let (boot, view) = (core.inspector().boot(), core.machine().members().view());
+            let name = from.to_owned();
+            let address = from.to_owned();
+            let boot = core.inspector().boot();
+            let view = core.machine().members().view();
             (
                 *core.address(),
                 Hello { name, address, boot, view, has_state: true, ..Hello::default() },
@@ -191,7 +193,8 @@ fn a_member_that_hears_its_leader_learns_no_format_from_another_member() {
     it.lead("a");
     for to in ["a", "b"] {
         it.forge_hello("c", to, |hello| {
-            (hello.format, hello.formats) = (TRIAL_FORMAT, NEXT_RELEASE);
+            hello.format = TRIAL_FORMAT;
+            hello.formats = NEXT_RELEASE;
         });
     }
     it.assert_held();

@@ -94,10 +94,12 @@ impl Operator {
     }
 
     fn swap_addresses(&mut self, names: &[String]) -> Option<()> {
-        let (one, other) = (self.rng.pick(names)?, self.rng.pick(names)?);
+        let one = self.rng.pick(names)?;
+        let other = self.rng.pick(names)?;
         (one != other).then_some(())?;
         let address = |name| self.cluster.with_machine(name, |node| node.addresses[0].clone()).ok();
-        let (first, second) = (address(one)?, address(other)?);
+        let first = address(one)?;
+        let second = address(other)?;
         self.cluster.record_rare_path(RarePath::AddressesSwapped);
         self.restart_at(one, &second).and_then(|()| self.restart_at(other, &first))
     }

@@ -61,7 +61,8 @@ impl Operator {
 
     /// Starts up to three replicas with new names, and waits until all replicas are ready.
     async fn start_group(&mut self, may_vote: bool) -> Option<Vec<String>> {
-        let (list, mut names) = (self.list().await?, Vec::new());
+        let list = self.list().await?;
+        let mut names = Vec::new();
         for _ in 0..=self.rng.below(3) {
             let Some((name, address)) = self.unused_machine(&list) else { break };
             let zone = *self.rng.pick(&ZONES)?;
@@ -111,10 +112,12 @@ impl Operator {
     /// Closes replicas at the same time, or at random intervals, and waits until all have ended.
     async fn close_group(&mut self, names: &[String]) {
         self.set_activity(&format!("closes {names:?}"));
-        let (election, closing) = (self.plan.election, Arc::new(()));
+        let election = self.plan.election;
+        let closing = Arc::new(());
         let spread = [Duration::ZERO, election / 20, election][self.rng.position(3)];
         for name in names {
-            let (cluster, name) = (self.cluster.clone(), name.clone());
+            let cluster = self.cluster.clone();
+            let name = name.clone();
             let closing = Arc::clone(&closing);
             self.cluster.spawn(async move {
                 // A member that is down cannot close.

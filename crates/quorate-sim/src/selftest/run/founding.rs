@@ -71,8 +71,8 @@ impl Founding {
         if self.method == FoundingMethod::Prepared {
             return Ok(());
         }
-        let (mut rng, mut names) =
-            (SimRng::for_component(cluster.seed(), "founders"), cluster.names());
+        let mut rng = SimRng::for_component(cluster.seed(), "founders");
+        let mut names = cluster.names();
         let mut world = cluster.shared.world.lock();
         world.is_founding = true;
         for position in 0..self.members {

@@ -73,7 +73,8 @@ fn check_sessions(
     settings: &RunSettings,
     checks: &HolderChecks,
 ) -> Result<(), Failure> {
-    let (cluster, mut participants) = (&endpoints.cluster, Vec::new());
+    let cluster = &endpoints.cluster;
+    let mut participants = Vec::new();
     // The first and the last participant do the most, so they are clients if there are enough.
     let mut clients = endpoints.clients().into_iter().flatten().map(|it| (it.name, it.store));
     let with_store = |name: String| cluster.store(&name).ok().map(|store| (name, store));

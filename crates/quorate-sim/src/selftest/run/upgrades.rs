@@ -64,7 +64,8 @@ impl Rollout {
     }
 
     async fn run(mut self) {
-        let (clock, first) = (self.cluster.clock(), Format::FIRST.get());
+        let clock = self.cluster.clock();
+        let first = Format::FIRST.get();
         let held_until = self.rng.duration(Duration::ZERO, self.duration / 2);
         while clock.now() < held_until {
             if self.rng.chance(300_000) || !self.upgrade_one(first) {

@@ -162,7 +162,8 @@ fn check_sizes(mvcc: &Mvcc, budget: u64) -> Result<(), String> {
     let sum = |is_counted: &dyn Fn(&&Record) -> bool| -> u64 {
         history.all_records().filter(is_counted).map(|it| it.evictable_bytes() as u64).sum()
     };
-    let (all, unsaved) = (sum(&|_| true), sum(&|record| record.main() > files.revision()));
+    let all = sum(&|_| true);
+    let unsaved = sum(&|record| record.main() > files.revision());
     if all != mvcc.value_bytes() || all > budget.max(unsaved) {
         return Err(format!(
             "has {all} bytes of values in memory and counts {}: {unsaved} are in no snapshot \
@@ -170,7 +171,8 @@ fn check_sizes(mvcc: &Mvcc, budget: u64) -> Result<(), String> {
             mvcc.value_bytes()
         ));
     }
-    let (in_files, stored) = (files.record_bytes(), mvcc.stats().bytes as u64);
+    let in_files = files.record_bytes();
+    let stored = mvcc.stats().bytes as u64;
     if in_files > 2 * stored + MIN_FREED_BYTES {
         return Err(format!("has {in_files} bytes of records in files, but needs only {stored}"));
     }

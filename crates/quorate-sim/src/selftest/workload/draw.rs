@@ -66,7 +66,8 @@ impl KvClient {
     /// Each operation writes a different key, and each nesting level has its own keys, so that no
     /// key is written twice (`TXN-9`).
     fn draw_branch(&mut self, nested: u32) -> Vec<OpCommand> {
-        let (mut ops, first) = (Vec::new(), self.draw_key_number());
+        let mut ops = Vec::new();
+        let first = self.draw_key_number();
         for step in 0..=self.rng.below(4) {
             let key = match MAX_NESTING - nested {
                 0 => key_name((first + step) % self.workload.keys.max(8)),
@@ -202,7 +203,8 @@ impl KvClient {
             1 => KeyRange::starting_at(self.key()),
             2 => KeyRange::prefix(self.key().slice(..4)),
             _ => {
-                let (one, other) = (self.key(), self.key());
+                let one = self.key();
+                let other = self.key();
                 KeyRange::from(one.clone().min(other.clone())..one.max(other))
             }
         }

@@ -59,7 +59,8 @@ impl Endpoints {
         };
         let name = format!("{kind}{}", self.cluster.shared.world.lock().clients.len());
         let (position, connect) = self.cluster.start_client(&name, access);
-        let (process, endpoints) = (self.cluster.client_process(position), self.clone());
+        let process = self.cluster.client_process(position);
+        let endpoints = self.clone();
         self.replay.lock().clients.add(process.node, name.clone());
         self.cluster.spawn(async move {
             let connected = connect.await;
@@ -112,7 +113,8 @@ impl Endpoints {
         let mut names = self.cluster.names();
         names.retain(|name| self.cluster.is_up(name).unwrap_or_default());
         let name = rng.pick(&names)?.clone();
-        let (process, store) = (self.cluster.process_of(&name)?, self.cluster.store(&name).ok()?);
+        let process = self.cluster.process_of(&name)?;
+        let store = self.cluster.store(&name).ok()?;
         Some(Endpoint { name, process, store })
     }
 }

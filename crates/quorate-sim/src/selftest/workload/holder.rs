@@ -103,7 +103,8 @@ impl HolderWorkload {
         ScheduleWorkload::new(endpoints, checks).start(self.until);
         let mut observers = 0;
         let shared = Arc::<SharedByHolders>::default();
-        let (count, workers) = (self.count.max(PRODUCER) + 1, self.rng.below(MAX_WORKERS + 1));
+        let count = self.count.max(PRODUCER) + 1;
+        let workers = self.rng.below(MAX_WORKERS + 1);
         for number in 0..=count + workers {
             let holder = Holder {
                 number,
@@ -187,7 +188,9 @@ struct HeldSession {
 
 impl HeldSession {
     fn new(session: Session, member: Endpoint) -> Self {
-        let (view, has_leaked_key, has_waited) = (SessionView::default(), false, false);
+        let view = SessionView::default();
+        let has_leaked_key = false;
+        let has_waited = false;
         Self {
             session,
             member,
@@ -259,8 +262,8 @@ impl Holder {
 
     fn value(&mut self) -> String {
         self.puts += 1;
-        let (value, width) =
-            (format!("{}-{}", self.number, self.puts), self.workload.min_value_bytes);
+        let value = format!("{}-{}", self.number, self.puts);
+        let width = self.workload.min_value_bytes;
         format!("{value:.>width$}")
     }
 
@@ -282,7 +285,8 @@ impl Holder {
         let requested_at = self.cluster.local_time(member.process);
         let call = member.store.grant(self.ttl()).timeout(self.workload.timeout);
         let Ok(granted) = call.await else { return };
-        let (lease, ttl) = (granted.id, granted.ttl);
+        let lease = granted.id;
+        let ttl = granted.ttl;
         self.note(|| format!("is granted {lease} for {ttl:?} at {}", member.name));
         let until = Reliance::Until(deadline(requested_at, ttl));
         self.checks.record_grant(member.process, lease, ttl, until);
@@ -304,8 +308,8 @@ impl Holder {
     /// (`LSE-15`).
     async fn keep_alive(&mut self, lease: LeaseId) {
         let Some(member) = self.draw_endpoint() else { return };
-        let (requested_at, began) =
-            (self.cluster.local_time(member.process), self.cluster.instant());
+        let requested_at = self.cluster.local_time(member.process);
+        let began = self.cluster.instant();
         let call = member.store.keep_alive(lease).timeout(self.workload.timeout);
         let kept = match call.await {
             Ok(kept) => kept,
@@ -328,7 +332,8 @@ impl Holder {
     }
 
     async fn put(&mut self, member: &Endpoint, lease: LeaseId) -> Result<()> {
-        let (key, value) = (self.key(), self.value());
+        let key = self.key();
+        let value = self.value();
         let put = member.store.put(key, value).timeout(self.workload.timeout);
         put.lease(lease).await.map(|_| ())
     }
@@ -351,7 +356,8 @@ impl Holder {
         abandoned: Option<AbandonedLeadership>,
     ) {
         let Ok(session) = open.timeout(self.workload.timeout).await else { return };
-        let (lease, ttl) = (session.lease(), session.ttl());
+        let lease = session.lease();
+        let ttl = session.ttl();
         let until = Reliance::Renewed(Arc::downgrade(session.managed_lease()));
         self.checks.record_grant(member.process, lease, ttl, until);
         if session.managed_lease().is_tied {
@@ -360,7 +366,8 @@ impl Holder {
         self.note(|| format!("holds {lease} for {ttl:?} at {}", member.name));
         let mut held = HeldSession::new(session, member);
         if let Some(abandoned) = abandoned {
-            (held.has_resumed, held.has_waited) = (true, true);
+            held.has_resumed = true;
+            held.has_waited = true;
             self.resume(&mut held, abandoned).await;
             return self.end_session(held).await;
         }
@@ -378,7 +385,9 @@ impl Holder {
 
     /// Uses the session once, in a random way.
     async fn step(&mut self, held: &mut HeldSession) {
-        let (member, lease, ttl) = (&held.member, held.session.lease(), held.session.ttl());
+        let member = &held.member;
+        let lease = held.session.lease();
+        let ttl = held.session.ttl();
         match self.rng.below(26) {
             12..20 => self.lock(held).await,
             20..24 => self.consume(held).await,
@@ -387,7 +396,8 @@ impl Holder {
             2 => {
                 // This put detaches the key from the lease, so the key remains after the end of the
                 // lease.
-                let (key, value) = (self.key(), self.value());
+                let key = self.key();
+                let value = self.value();
                 drop(member.store.put(key, value).timeout(self.workload.timeout).await);
             }
             3 => {
@@ -435,8 +445,8 @@ impl Holder {
         let view = held.member.store.time_to_live(lease).keys().timeout(self.workload.timeout);
         let Ok(outcome) = view.await else { return };
         let leases = self.checks.leases.lock();
-        let (had_ended, has_ended) =
-            (leases.had_ended_before(lease, began), leases.has_ended(lease));
+        let had_ended = leases.had_ended_before(lease, began);
+        let has_ended = leases.has_ended(lease);
         drop(leases);
         let wrong = match outcome.remaining {
             None => !has_ended,
@@ -533,7 +543,8 @@ impl SessionView {
     /// the member is still running. In that case, the session may be lost only after its deadline.
     fn check(&mut self, session: &Session, now: Instant, is_alive: bool) -> Result<bool, String> {
         let deadline = session.managed_lease().deadline();
-        let (lost, remaining) = (session.is_lost(), session.remaining());
+        let lost = session.is_lost();
+        let remaining = session.remaining();
         let has_no_time = lost || session.managed_lease().is_tied;
         let left = if has_no_time { Duration::ZERO } else { deadline.since(now) };
         let wrong = if self.was_lost && !lost {
@@ -549,7 +560,8 @@ impl SessionView {
         } else {
             None
         };
-        (self.was_lost, self.deadline) = (lost, deadline);
+        self.was_lost = lost;
+        self.deadline = deadline;
         wrong.map_or(Ok(lost), |wrong| Err(wrong.to_owned()))
     }
 }

@@ -33,7 +33,8 @@ const FORGERIES: u64 = 6;
 
 /// Opens hostile links, one after the other, until the time `until`.
 pub(crate) async fn run_hostile(endpoints: Endpoints, mut rng: SimRng, until: Duration) {
-    let (cluster, clock) = (&endpoints.cluster, endpoints.cluster.clock());
+    let cluster = &endpoints.cluster;
+    let clock = endpoints.cluster.clock();
     while clock.now() < until {
         clock.sleep(rng.duration(Duration::ZERO, MAX_PAUSE)).await;
         let Some(member) = endpoints.draw_member(&mut rng) else { continue };
@@ -54,7 +55,8 @@ pub(crate) async fn stall(cluster: &Cluster, member: &str, queues: &[SimQueue]) 
         raw.send(&lookup(id, &Lookup::AwaitJob(queue.directory())));
     }
     drop(raw.link.poll_output(&mut Context::from_waker(Waker::noop())));
-    let (flood, mut bytes) = (lookup(0, &Lookup::AwaitJob(vec![b'/'; 8 << 10].into())), 0);
+    let flood = lookup(0, &Lookup::AwaitJob(vec![b'/'; 8 << 10].into()));
+    let mut bytes = 0;
     while raw.link.wants_input() {
         bytes += raw.send(&flood);
         if bytes > MAX_UNPROCESSED_BYTES {
@@ -92,11 +94,15 @@ async fn forge(endpoints: &Endpoints, member: &str, rng: &mut SimRng) -> Option<
 fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) -> ClientFrame {
     let replay = endpoints.replay.lock();
     let lease = rng.pick(&replay.model.leases()).map_or(LeaseId::new(1), |(lease, ..)| *lease);
-    let (allowed, queue) = (PutCommand::new("n/forged".into(), "1".into()), QUEUES[1].directory());
-    let (scope, any_grant) = (Bytes::new(), Index::default());
+    let allowed = PutCommand::new("n/forged".into(), "1".into());
+    let queue = QUEUES[1].directory();
+    let scope = Bytes::new();
+    let any_grant = Index::default();
     let write = |origin, sequence, command: Command| {
         let command = command.encode().freeze().slice(COMMAND_HEADER_BYTES..);
-        let (watermark, timeout, is_physical) = (sequence, MAX_PAUSE, false);
+        let watermark = sequence;
+        let timeout = MAX_PAUSE;
+        let is_physical = false;
         let write = RelayedWrite { origin, sequence, watermark, timeout, is_physical, command };
         ClientFrame::Write(write)
     };
@@ -140,7 +146,9 @@ fn is_refusal(message: &MemberMessage) -> bool {
 }
 
 fn watch_all(id: u64) -> ClientFrame {
-    let (range, from, filter) = (KeyRange::all(), Revision::new(1), EventFilter::default());
+    let range = KeyRange::all();
+    let from = Revision::new(1);
+    let filter = EventFilter::default();
     ClientFrame::Watch { id, range, from, filter, include_prev: true }
 }
 
@@ -162,7 +170,8 @@ impl RawLink {
         let server = cluster.shared.world.lock().client_server(position)?;
         let (stream, received) = Default::default();
         let mut raw = Self { link: server.accept(name, access), stream, received };
-        let (cluster, seen) = (ClusterId::default(), Revision::default());
+        let cluster = ClusterId::default();
+        let seen = Revision::default();
         raw.send(&ClientFrame::Hello {
             formats: FormatRange::SUPPORTED,
             cluster,

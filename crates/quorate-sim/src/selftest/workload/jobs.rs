@@ -164,7 +164,8 @@ impl JobHandler {
 
     /// Is the work of a worker whose jobs also hang, panic and fail.
     pub(super) async fn work(self, job: Job) -> Result<(), String> {
-        let (held, mut rng) = (self.receive(job), self.rng.lock().fork());
+        let held = self.receive(job);
+        let mut rng = self.rng.lock().fork();
         self.make_progress(&held.0, &mut rng).await;
         match rng.below(16) {
             0 => pending().await,
@@ -218,7 +219,9 @@ impl JobHandler {
 
     /// Ends the claim in a random way. After an error, the caller must let the job fail.
     pub(super) async fn finish(&self, job: &Job, rng: &mut SimRng) -> Result<(), String> {
-        let (timeout, zero, backoff) = (self.timeout, Duration::ZERO, self.min_backoff(job));
+        let timeout = self.timeout;
+        let zero = Duration::ZERO;
+        let backoff = self.min_backoff(job);
         let (ending, wait, call) = match rng.below(14) {
             0 | 1 => return Err(self.give_up(job, "on purpose")),
             2 | 3 => (ClaimEnding::Failed, backoff, job.fail("flaky")),
@@ -242,12 +245,14 @@ impl JobHandler {
                 self.cluster.fail(format!("job invariant 1: {job:?} ignores a condition"));
             }
         }
-        let (mut call, next) = (ack(job), Bytes::from(format!("after {}", job.token())));
+        let mut call = ack(job);
+        let next = Bytes::from(format!("after {}", job.token()));
         let has_next = rng.chance(150_000);
         if has_next {
             // The handle of the job has the scope of the queue already.
             let queue = SimQueue { scope: "", ..self.queue };
-            let (directory, now) = (self.queue.directory(), Duration::ZERO);
+            let directory = self.queue.directory();
+            let now = Duration::ZERO;
             self.checks.record(|it| it.jobs.begin_enqueue(&directory, next.clone(), now));
             call = call.then(queue.open(job.store()).enqueue(next.clone()));
         }

@@ -75,11 +75,13 @@ impl CheckedCaller {
 /// Reads a range in chunks, and returns the response of the same read in one piece.
 async fn read_chunks(read: ChunkedRead) -> CallResponse {
     let all = async {
-        let (mut chunks, mut kvs) = (read.await?, Vec::new());
+        let mut chunks = read.await?;
+        let mut kvs = Vec::new();
         while let Some(chunk) = chunks.next().await {
             kvs.extend(chunk?.iter().map(Kv::from));
         }
-        let (revision, count) = (chunks.revision(), kvs.len() as u64);
+        let revision = chunks.revision();
+        let count = kvs.len() as u64;
         Ok(CallResponse::Range { revision, kvs, more: false, count })
     };
     all.await.unwrap_or_else(|error: Error| {
@@ -95,7 +97,8 @@ async fn read_chunks(read: ChunkedRead) -> CallResponse {
 macro_rules! with_query_options {
     ($read:expr, $query:expr) => {{
         let query = $query;
-        let (modified, created) = (query.mod_revision, query.create_revision);
+        let modified = query.mod_revision;
+        let created = query.create_revision;
         let read = $read
             .limit(query.limit)
             .sort_by(query.sort)
@@ -115,7 +118,8 @@ macro_rules! with_query_options {
 /// This is a macro because single puts and puts in transactions have different builders.
 macro_rules! with_put_options {
     ($call_builder:expr, $put:expr) => {{
-        let (put, call_builder) = ($put, $call_builder);
+        let put = $put;
+        let call_builder = $call_builder;
         let call_builder = if put.prev { call_builder.prev_value() } else { call_builder };
         if put.ignore_value { call_builder.ignore_value() } else { call_builder }
     }};
@@ -160,7 +164,8 @@ pub(crate) async fn perform(store: &Store, op: &Operation, timeout: Duration) ->
             let call = store.txn().timeout(timeout);
             let call = if serializable { call.serializable() } else { call };
             let call = call.when(txn.compares.iter().map(condition));
-            let (then, or_else) = (to_public_ops(&txn.success), to_public_ops(&txn.failure));
+            let then = to_public_ops(&txn.success);
+            let or_else = to_public_ops(&txn.failure);
             CallResponse::from(&call.then(then).or_else(or_else).await)
         }
         Operation::Compact { revision } => {

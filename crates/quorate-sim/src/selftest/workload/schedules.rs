@@ -61,7 +61,8 @@ impl ScheduleWorkload {
             let life = rng.duration(until / 20, until / 2).min(until - clock.now());
             if let Some(endpoint) = self.endpoints.draw(&mut rng) {
                 let jump_at = clock.now() + rng.duration(Duration::ZERO, life);
-                let (starts, clock) = ([(); 2].map(|()| draw_start(&mut rng, skew)), clock.clone());
+                let starts = [(); 2].map(|()| draw_start(&mut rng, skew));
+                let clock = clock.clone();
                 let store = endpoint.store.scoped(SCOPE);
                 let time = move || starts[usize::from(clock.now() >= jump_at)] + clock.now();
                 self.run_once(&store, time, life).await;
@@ -77,9 +78,11 @@ impl ScheduleWorkload {
         time: impl Fn() -> Duration + Send + Sync + 'static,
         life: Duration,
     ) {
-        let (cluster, checks) = (&self.endpoints.cluster, self.checks.clone());
+        let cluster = &self.endpoints.cluster;
+        let checks = self.checks.clone();
         let schedules = store.schedules().with_clock(move || {
-            let (newest, time) = (checks.newest(), time());
+            let newest = checks.newest();
+            let time = time();
             checks.record(|it| it.schedules.record_reading(newest, millis(time)));
             UNIX_EPOCH + time
         });
@@ -92,12 +95,13 @@ impl ScheduleWorkload {
     }
 
     async fn operate(self, mut rng: SimRng, skew: Duration, until: Duration) {
-        let (clock, all) = (self.endpoints.cluster.clock(), self.schedules());
+        let clock = self.endpoints.cluster.clock();
+        let all = self.schedules();
         while clock.now() < until {
             clock.sleep(rng.duration(Duration::from_millis(1), until / 30)).await;
             let Some(endpoint) = self.endpoints.draw(&mut rng) else { continue };
-            let (store, time) =
-                (endpoint.store.scoped(SCOPE), draw_start(&mut rng, skew) + clock.now());
+            let store = endpoint.store.scoped(SCOPE);
+            let time = draw_start(&mut rng, skew) + clock.now();
             let schedule = rng.pick(&all).expect("the run has a schedule");
             let call = self.call(draw_call(&mut rng), &store, schedule, time);
             // Any call can fail. The checker judges its effect.
@@ -112,7 +116,8 @@ impl ScheduleWorkload {
         schedule: &SimSchedule,
         time: Duration,
     ) -> Result<()> {
-        let (name, recorded) = (&schedule.name, (schedule.name.clone(), millis(time)));
+        let name = &schedule.name;
+        let recorded = (schedule.name.clone(), millis(time));
         let schedules = store.schedules().with_clock(move || UNIX_EPOCH + time);
         match call {
             ScheduleCall::Pause => schedules.pause(name).await,
@@ -139,12 +144,14 @@ impl ScheduleWorkload {
 
     /// Checks that every schedule runs again after the faults, however its cursor was left.
     pub(crate) fn check_progress(&self) -> Result<(), Failure> {
-        let (cluster, all) = (&self.endpoints.cluster, self.schedules());
+        let cluster = &self.endpoints.cluster;
+        let all = self.schedules();
         let mut rng = SimRng::for_component(cluster.seed(), "schedules after the faults");
         let endpoint =
             all.first().and_then(|_| (0..100).find_map(|_| self.endpoints.draw(&mut rng)));
         let Some(endpoint) = endpoint else { return Ok(()) };
-        let (workload, store) = (self.clone(), endpoint.store.scoped(SCOPE));
+        let workload = self.clone();
+        let store = endpoint.store.scoped(SCOPE);
         let result = cluster.block_on(async move {
             for schedule in &all {
                 let declare = ScheduleCall::Declare { max_len: None };
@@ -154,7 +161,8 @@ impl ScheduleWorkload {
             }
             store.queue(QUEUE).clear().await?;
             let cursors = || workload.cursors();
-            let (before, time) = (cursors(), START + MAX_SKEW);
+            let before = cursors();
+            let time = START + MAX_SKEW;
             workload.run_once(&store, move || time, MAX_RUNNER_DELAY).await;
             let after = cursors();
             Result::<_>::Ok(before.iter().zip(&after).any(|(old, new)| new <= old).then_some(after))

@@ -90,7 +90,8 @@ impl ShardWorkload {
             let Some(Endpoint { store, process, .. }) = self.endpoints.draw(&mut rng) else {
                 continue;
             };
-            let (workload, worker) = (Arc::clone(&self), name.clone());
+            let workload = Arc::clone(&self);
+            let worker = name.clone();
             let shards = store.scoped(HOLDER_SCOPE).shards(SHARDS_NAME, self.count);
             let run =
                 shards.run(&name, async move |shard| workload.work(shard, &worker, process).await);
@@ -119,9 +120,11 @@ impl ShardWorkload {
     }
 
     async fn work(&self, shard: Shard, worker: &str, process: ProcessId) -> Result<()> {
-        let (shard, clock, mut rng) =
-            (Arc::new(shard), self.cluster().clock(), self.rng.lock().fork());
-        let (index, token) = (shard.index(), shard.token());
+        let shard = Arc::new(shard);
+        let clock = self.cluster().clock();
+        let mut rng = self.rng.lock().fork();
+        let index = shard.index();
+        let token = shard.token();
         self.cluster().note(format!("{worker} works on shard {index} with token {token}"));
         self.checks.check(|_, model| check_owner(model, index, worker, token));
         self.check_alone(&shard, process);

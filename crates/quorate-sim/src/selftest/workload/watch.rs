@@ -188,7 +188,8 @@ impl Consumer {
     /// Creates a watch set with this watcher and up to three others.
     fn start_set(&mut self, target: &Endpoint, options: &WatcherSpec) -> Option<WatchClient> {
         let mut client = WatchClient::set(target.store.watch_set(), &self.watch_checks);
-        let (others, at) = (self.rng.below(4), self.rng.below(4));
+        let others = self.rng.below(4);
+        let at = self.rng.below(4);
         for number in 0..=others {
             let is_requested_one = number == at.min(others);
             let other = if is_requested_one { options.clone() } else { self.draw() };
@@ -462,7 +463,8 @@ impl Consumer {
 
     /// Waits for a duration, or until the next phase begins.
     async fn pause(&self, duration: Duration) {
-        let (phase, mut sleep) = (self.watch_checks.phase(), self.cluster.clock().sleep(duration));
+        let phase = self.watch_checks.phase();
+        let mut sleep = self.cluster.clock().sleep(duration);
         std::future::poll_fn(|context| {
             if self.watch_checks.poll_phase_change(phase, context.waker()) {
                 return Poll::Ready(());

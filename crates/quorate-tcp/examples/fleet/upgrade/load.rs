@@ -70,7 +70,8 @@ fn count(number: usize, writer: &Store, observer: &Store, progress: &WriterProgr
     let session = writer.session(SESSION_TTL).wait().unwrap();
     let guard = writer.lock(format!("locks/{number}")).acquire(&session).wait().unwrap();
     let mut watcher = observer.watch(&key).from_revision(guard.token()).start().unwrap();
-    let (mut unseen, mut writes) = (VecDeque::new(), 0_u64);
+    let mut unseen = VecDeque::new();
+    let mut writes = 0_u64;
     while !progress.should_stop.load(Ordering::SeqCst) {
         let value = (writes + 1).to_string();
         let revision = if writes.is_multiple_of(2) {

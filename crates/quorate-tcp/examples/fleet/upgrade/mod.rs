@@ -30,7 +30,8 @@ fn clients_notice_no_upgrade_rollback_or_rise_of_the_format() {
     if let Ok(settings) = std::env::var(member::SETTINGS_VARIABLE) {
         return member::run(&settings);
     }
-    let (old, new) = (FormatRange::SUPPORTED.newest().to_string(), TRIAL_FORMAT.to_string());
+    let old = FormatRange::SUPPORTED.newest().to_string();
+    let new = TRIAL_FORMAT.to_string();
     let mut scenario = UpgradeScenario::found();
     let load = CheckedLoad::start(&scenario);
 

@@ -24,7 +24,8 @@ pub(super) struct UpgradeScenario {
 impl UpgradeScenario {
     /// Starts three members with the previous release, and waits until they vote.
     pub(super) fn found() -> Self {
-        let (members, clients) = (TestAuthority::new(), TestAuthority::new());
+        let members = TestAuthority::new();
+        let clients = TestAuthority::new();
         let mut addresses = BTreeMap::new();
         for name in FOUNDERS.into_iter().chain([NEWCOMER]) {
             members.issue(name, 2090);

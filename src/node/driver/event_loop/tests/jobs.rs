@@ -48,7 +48,8 @@ fn a_job_wakes_one_consumer_and_all_if_it_stays_ready() {
 /// JOB-9
 #[test]
 fn the_waiting_consumers_have_a_limit_in_bytes() {
-    let (mut member, name) = (SingleMember::new(), [b'q'; 4000]);
+    let mut member = SingleMember::new();
+    let name = [b'q'; 4000];
     let waiters = std::iter::repeat_with(|| member.wait_for_job(&name));
     let waiters = Vec::from_iter(waiters.take(20_000).take_while(|it| !it.has_message()));
     assert!((15_000..16_000).contains(&waiters.len()));

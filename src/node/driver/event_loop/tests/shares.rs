@@ -90,7 +90,8 @@ fn large_commands_take_at_most_half_of_the_time() {
     let Command::Txn(mut large) = large else { unreachable!() };
     large.compares.iter_mut().for_each(|it| it.operator = CompareOperator::Greater);
     let large = [(); 4].map(|()| member.start_as("greedy", &Command::Txn(large.clone())));
-    let (mut busy, mut idle) = (0, 0);
+    let mut busy = 0;
+    let mut idle = 0;
     while completed(&large) < large.len() {
         member.advance_clock(ms(1));
         member.run_once(|_, _| ());

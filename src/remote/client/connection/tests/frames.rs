@@ -156,7 +156,8 @@ fn errors() -> Vec<Error> {
 }
 
 fn rejections() -> Vec<Rejection> {
-    let (name, address) = (|| "name".to_owned(), || "address".to_owned());
+    let name = || "name".to_owned();
+    let address = || "address".to_owned();
     let of_members = [
         MemberRejection::NotFound(MEMBER),
         MemberRejection::NameInUse { id: MEMBER, name: name() },

@@ -26,7 +26,9 @@ fn has_succeeded<T>(response: Result<T>) -> bool {
 /// Closes a node while all kinds of callers and a thread of the transport use it.
 pub fn closing_responds_to_all_callers() {
     let manual = ManualNode::leader();
-    let (disk, store, inbox) = (manual.disk.clone(), manual.store(), manual.shared.inbox());
+    let disk = manual.disk.clone();
+    let store = manual.store();
+    let inbox = manual.shared.inbox();
     let node = manual.run();
     let blocking = spawn({
         let store = store.clone();
@@ -67,7 +69,8 @@ pub fn closing_responds_to_all_callers() {
 /// exist.
 pub fn the_directory_is_unlocked_after_a_blocked_write() {
     let manual = ManualNode::leader();
-    let (disk, store) = (manual.disk.clone(), manual.store());
+    let disk = manual.disk.clone();
+    let store = manual.store();
     let node = manual.run();
     disk.block_writes();
     let callers = [true, false].map(|blocking| {
@@ -96,7 +99,8 @@ pub fn the_directory_is_unlocked_after_a_blocked_write() {
 /// The directory must be unlocked once the disk is no longer blocked.
 pub fn the_directory_is_unlocked_after_blocked_housekeeping() {
     let manual = ManualNode::leader();
-    let (disk, store) = (manual.disk.clone(), manual.store());
+    let disk = manual.disk.clone();
+    let store = manual.store();
     let node = manual.run();
     disk.block_housekeeping();
     // This write fills the segment. The caller is async, so the log thread performs the disk I/O.
@@ -138,7 +142,8 @@ pub fn the_last_user_closes_the_log() {
 /// Closes a node that halts at the same time. Failed calls report one of the two reasons.
 pub fn a_node_halts_while_it_closes() {
     let manual = ManualNode::leader();
-    let (disk, store) = (manual.disk.clone(), manual.store());
+    let disk = manual.disk.clone();
+    let store = manual.store();
     let node = manual.run();
     let callers = [true, false].map(|blocking| {
         let store = store.clone();
@@ -172,14 +177,17 @@ pub fn a_node_closes_while_it_founds_a_cluster() {
     let disk = BlockingDisk::default();
     let open = || ManualNode::open(&disk, config("a", &disk), Box::new(NullTransport));
     let node = open().run();
-    let (found, put) = (node.found(), node.store().put("a", "v"));
-    let (found, put) = (spawn(move || found.wait()), spawn(move || has_succeeded(put.wait())));
+    let found = node.found();
+    let put = node.store().put("a", "v");
+    let found = spawn(move || found.wait());
+    let put = spawn(move || has_succeeded(put.wait()));
     // Close the node at a random point while it founds the cluster.
     for _ in 0..shuttle::rand::thread_rng().gen_range(0..FOUNDING_STEPS) {
         sync::thread::yield_now();
     }
     while_time_passes(move || node.close(LONG_TIMEOUT).wait()).expect("the node can be closed");
-    let (found, is_acknowledged) = (assert_responded(join(found)), join(put));
+    let found = assert_responded(join(found));
+    let is_acknowledged = join(put);
     assert!(disk.is_free(), "the directory is still locked");
     disk.check();
     let has_cluster = open().shared.ids.cluster().get() != 0;

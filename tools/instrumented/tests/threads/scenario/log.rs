@@ -21,7 +21,9 @@ const LARGE_VALUE_BYTES: usize = 30 << 10;
 /// All writes must be acknowledged, and the directory must contain them after the node is closed.
 pub fn acknowledged_writes_are_durable() {
     let manual = ManualNode::leader();
-    let (disk, store, shared) = (manual.disk.clone(), manual.store(), Arc::clone(&manual.shared));
+    let disk = manual.disk.clone();
+    let store = manual.store();
+    let shared = Arc::clone(&manual.shared);
     let node = manual.run();
     let blocking = ["a", "b"].map(|key| {
         let store = store.clone();
@@ -60,7 +62,9 @@ fn versions(disk: &BlockingDisk, key: &'static str) -> u64 {
 /// Releases segments while another thread uses the log. The log thread must still release them.
 pub fn segments_are_released_while_the_log_is_busy() {
     let manual = ManualNode::leader_with(|config| config.max_snapshots(1));
-    let (disk, store, shared) = (manual.disk.clone(), manual.store(), Arc::clone(&manual.shared));
+    let disk = manual.disk.clone();
+    let store = manual.store();
+    let shared = Arc::clone(&manual.shared);
     for _ in 0..3 {
         let put = spawn({
             let store = store.clone();
@@ -87,7 +91,9 @@ pub fn segments_are_released_while_the_log_is_busy() {
 /// Nothing may be written to the log after the failure.
 pub fn nothing_is_written_after_a_failed_sync() {
     let manual = ManualNode::leader();
-    let (disk, store, shared) = (manual.disk.clone(), manual.store(), Arc::clone(&manual.shared));
+    let disk = manual.disk.clone();
+    let store = manual.store();
+    let shared = Arc::clone(&manual.shared);
     let node = manual.run();
     let blocking = ["a", "b"].map(|key| {
         let store = store.clone();

@@ -157,7 +157,8 @@ pub(super) fn write(
     mode: SubmitMode,
     timeout: Duration,
 ) -> Result<Receiver<Result<Response>>> {
-    let (key, value) = (b"k"[..].into(), b"v"[..].into());
+    let key = b"k"[..].into();
+    let value = b"v"[..].into();
     let payload = Command::Put(PutCommand::new(key, value)).encode();
     let (submission, response) = Submission::new(Request::Write(payload), timeout);
     shared.submit(submission, mode)?;

@@ -88,10 +88,12 @@ pub fn the_node_thread_takes_over_from_a_busy_caller() {
     let manual = ManualNode::leader();
     let shared = Arc::clone(&manual.shared);
     let node = manual.run();
-    let (requests, receivers) = (Monitor::new(0), Monitor::new(Vec::new()));
+    let requests = Monitor::new(0);
+    let receivers = Monitor::new(Vec::new());
     let chain = Arc::new(RequestChain { shared: Arc::clone(&shared), requests, receivers });
     let caller = spawn({
-        let (chain, shared) = (Arc::clone(&chain), Arc::clone(&shared));
+        let chain = Arc::clone(&chain);
+        let shared = Arc::clone(&shared);
         move || {
             chain.submit_next();
             NodeShared::run_event_loop(&shared);

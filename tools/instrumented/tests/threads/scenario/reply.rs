@@ -28,7 +28,8 @@ fn poll_once(put: &mut Put) {
 /// Some callers write the log while they wait, some await a future, and one drops its call.
 pub fn responses_reach_blocking_and_async_callers() {
     let manual = ManualNode::leader();
-    let (disk, store) = (manual.disk.clone(), manual.store());
+    let disk = manual.disk.clone();
+    let store = manual.store();
     let node = manual.run();
     let calls: [fn(&Store); 4] = [
         |store| drop(store.put("a", "v").wait().expect("the node leads")),
@@ -58,7 +59,8 @@ pub fn responses_reach_blocking_and_async_callers() {
 /// Its request must be processed, although no other thread runs the event loop.
 pub fn a_dropped_batched_call_is_still_processed() {
     let manual = ManualNode::leader();
-    let (disk, store) = (manual.disk.clone(), manual.store());
+    let disk = manual.disk.clone();
+    let store = manual.store();
     let node = manual.run();
     let waiter = spawn({
         let store = store.clone();
@@ -102,7 +104,8 @@ pub fn a_polled_call_can_then_block() {
 /// The caller must get the response or a timeout error, and later requests must work as usual.
 pub fn a_write_completes_or_times_out() {
     let manual = ManualNode::leader();
-    let (disk, store) = (manual.disk.clone(), manual.store());
+    let disk = manual.disk.clone();
+    let store = manual.store();
     let node = manual.run();
     disk.block_writes();
     let caller = spawn({

@@ -73,7 +73,8 @@ pub fn a_watcher_started_during_writes_misses_nothing() {
         let store = store.clone();
         spawn(move || {
             let mut watcher = store.watch("k").start().expect("the node is open");
-            let (created, last) = (watcher.created_revision(), Revision::new(3));
+            let created = watcher.created_revision();
+            let last = Revision::new(3);
             if created < last {
                 let all = (created.get() + 1..=last.get()).map(Revision::new);
                 assert_eq!(receive_up_to(&mut watcher, last), all.collect::<Vec<_>>());

@@ -38,10 +38,13 @@ pub(super) fn drain_queues(
     let mut rng = SimRng::for_component(cluster.seed(), "drain");
     let drawn = (0..100).find_map(|_| endpoints.draw(&mut rng));
     let Endpoint { process, ref store, .. } = drawn.expect("a quorum is running");
-    let (stopped, bound) = (ConcurrentCalls::new(cluster), settings.election * RECOVERY_ELECTIONS);
+    let stopped = ConcurrentCalls::new(cluster);
+    let bound = settings.election * RECOVERY_ELECTIONS;
     let workers = QUEUES.map(|queue| {
         let rng = Arc::new(Mutex::new(rng.fork()));
-        let (cluster, checks, settings) = (cluster.clone(), checks.clone(), LAST_ATTEMPT);
+        let cluster = cluster.clone();
+        let checks = checks.clone();
+        let settings = LAST_ATTEMPT;
         let handler = JobHandler { cluster, checks, rng, process, queue, settings, timeout: bound };
         let worker = queue.open(store).work(move |job| handler.work_reliably(job));
         let worker = with_settings!(worker, settings).concurrency(2);
@@ -79,7 +82,8 @@ fn check_dead_letters(
     queue: SimQueue,
     store: &Store,
 ) -> Result<(), Failure> {
-    let (handle, expected) = (queue.open(store), ids(checks, queue, JobState::Dead));
+    let handle = queue.open(store);
+    let expected = ids(checks, queue, JobState::Dead);
     let listed = cluster.block_on(handle.list(JobState::Dead).limit(1_000))?.unwrap_or_default();
     let counts = cluster.block_on(handle.counts())?;
     if !listed.iter().filter(|job| job.last_error.is_some()).map(|job| &job.id).eq(&expected)
@@ -132,7 +136,8 @@ pub(super) fn check_dropped_claims(
     participant: &Participant,
 ) -> Result<(), Failure> {
     let mut rng = SimRng::for_component(cluster.seed(), "dropped claims");
-    let (queue, session) = (participant.store.queue("dropped"), &participant.session);
+    let queue = participant.store.queue("dropped");
+    let session = &participant.session;
     drop(cluster.block_on(queue.enqueue("job"))?);
     for _ in 0..8 {
         let limit = rng.duration(Duration::ZERO, Duration::from_millis(3));

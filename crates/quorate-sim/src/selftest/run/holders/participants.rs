@@ -34,7 +34,8 @@ impl<T: Send + 'static> ConcurrentCalls<T> {
 
     /// Makes a call in the background. The call must not fail.
     pub(super) fn start(&self, call: impl Future<Output = quorate::Result<T>> + Send + 'static) {
-        let (cluster, all) = (self.cluster.clone(), Arc::clone(&self.all));
+        let cluster = self.cluster.clone();
+        let all = Arc::clone(&self.all);
         let is_void = Arc::clone(&self.is_void);
         self.cluster.spawn(async move {
             match call.await {
@@ -127,7 +128,8 @@ pub(super) fn check_double_barrier(
     if entered.is_void() {
         return Ok(());
     }
-    let (left, mut all) = (ConcurrentCalls::new(cluster), entered.take());
+    let left = ConcurrentCalls::new(cluster);
+    let mut all = entered.take();
     let one = all.pop();
     for entered in all {
         left.start(entered.leave());
@@ -230,7 +232,8 @@ fn check_outranked(
     leadership: &Leadership,
     expected: bool,
 ) -> Result<(), Failure> {
-    let (returned, outranked) = (ConcurrentCalls::new(cluster), leadership.outranked());
+    let returned = ConcurrentCalls::new(cluster);
+    let outranked = leadership.outranked();
     returned.start(async move {
         outranked.await;
         Ok(())

@@ -41,8 +41,8 @@ impl Holder {
 
     async fn hold_barrier(&mut self, held: &HeldSession, name: &Bytes) {
         let since = self.checks.newest();
-        let (barrier, with_session) =
-            (barrier_handle(&held.member, name), self.rng.chance(500_000));
+        let barrier = barrier_handle(&held.member, name);
+        let with_session = self.rng.chance(500_000);
         let hold = if with_session { barrier.hold_with(&held.session) } else { barrier.hold() };
         let Ok(is_created) = hold.timeout(self.workload.timeout).await else { return };
         if is_created {

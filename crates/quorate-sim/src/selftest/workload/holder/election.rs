@@ -112,7 +112,8 @@ impl Holder {
         let is_finished = Arc::clone(&work.is_finished);
         let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 3);
         let run = leadership.run(async move |leadership: &Leadership| work.run(leadership).await);
-        let (mut run, process) = (Box::pin(run), held.member.process);
+        let mut run = Box::pin(run);
+        let process = held.member.process;
         match with_timeout(&self.cluster.clock(), limit, run.as_mut()).await {
             Some(Ok(())) => {}
             // If the session still exists, a candidate with a higher priority has taken over.
@@ -151,7 +152,8 @@ impl Holder {
         guard: QueueGuard,
     ) {
         let lease = held.session.lease();
-        let (key, token) = (guard.key().clone(), guard.token());
+        let key = guard.key().clone();
+        let token = guard.token();
         self.note(|| format!("leaves the leadership {token} to another client"));
         let is_released = self.rng.chance(200_000);
         self.shared.abandoned.lock().push(AbandonedLeadership {
@@ -209,7 +211,8 @@ impl Holder {
             let since = self.checks.newest();
             let observe = election.observe().timeout(self.workload.timeout);
             let Ok(observer) = observe.await else { continue };
-            let (client, seen) = (self.number, ObserverHistory::new(name.directory(), since));
+            let client = self.number;
+            let seen = ObserverHistory::new(name.directory(), since);
             self.checks.record(|records| records.observers.insert(client, seen));
             self.receive_leaders(observer).await;
             self.checks.check(|records, model| {

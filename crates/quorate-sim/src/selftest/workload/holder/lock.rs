@@ -114,7 +114,8 @@ impl Holder {
     ///
     /// A lost guard stays lost, and a guard is lost together with its session.
     fn check_guard(&self, held: &mut HeldSession, guarded: &mut HeldGuard) -> bool {
-        let (is_session_lost, lost) = (self.check_session(held), guarded.guard.is_lost());
+        let is_session_lost = self.check_session(held);
+        let lost = guarded.guard.is_lost();
         if (is_session_lost || guarded.was_lost) && !lost {
             self.cluster.fail(format!("REC-14: {:?} is valid after a loss", guarded.guard));
         }

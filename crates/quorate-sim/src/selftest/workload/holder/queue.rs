@@ -91,10 +91,11 @@ impl Holder {
 
     /// Enqueues up to four jobs and puts a key, which can take several entries.
     async fn enqueue_in_txn(&mut self, member: &Endpoint, first: SimQueue) {
-        let (mut ops, mut jobs) = (vec![Op::put("j/batch", self.value())], Vec::new());
+        let mut ops = vec![Op::put("j/batch", self.value())];
+        let mut jobs = Vec::new();
         for number in 0..=self.rng.below(4) {
-            let (queue, value) =
-                (if number < 2 { first } else { self.draw_queue() }, self.job_value());
+            let queue = if number < 2 { first } else { self.draw_queue() };
+            let value = self.job_value();
             let (call, has_id) =
                 draw_enqueue(&self.checks, &mut self.rng, &member.store, queue, &value);
             ops.insert(self.rng.position(ops.len() + 1), Op::from(call));
@@ -143,9 +144,11 @@ impl Holder {
     /// Claims a job with the session, and handles it.
     pub(super) async fn consume(&mut self, held: &mut HeldSession) {
         held.has_waited = true;
-        let (member, clock) = (held.member.clone(), self.cluster.clock());
+        let member = held.member.clone();
+        let clock = self.cluster.clock();
         let handler = self.draw_handler(&member);
-        let (queue, settings) = (handler.queue.open(&member.store), handler.settings);
+        let queue = handler.queue.open(&member.store);
+        let settings = handler.settings;
         let call: ClaimCall = if self.rng.chance(700_000) {
             let claim = with_settings!(queue.claim(&held.session), settings);
             Box::pin(async move { claim.await.map(Some) })
@@ -183,9 +186,11 @@ impl Holder {
         handler: &JobHandler,
         job: Arc<HeldJob>,
     ) {
-        let (ttl, mut was_lost) = (held.session.ttl(), false);
+        let ttl = held.session.ttl();
+        let mut was_lost = false;
         for _ in 0..=self.rng.below(3) {
-            let (is_session_lost, lost) = (self.check_session(held), job.0.is_lost());
+            let is_session_lost = self.check_session(held);
+            let lost = job.0.is_lost();
             if (is_session_lost || was_lost) && !lost {
                 self.cluster.fail(format!("job invariant 4: {job:?} is valid after a loss"));
             }
@@ -215,7 +220,8 @@ impl Holder {
             self.pause(Duration::from_millis(200)).await;
             let Some(member) = self.draw_endpoint() else { continue };
             let handler = self.draw_handler(&member);
-            let (queue, settings) = (handler.queue.open(&member.store), handler.settings);
+            let queue = handler.queue.open(&member.store);
+            let settings = handler.settings;
             let lifetime = self.rng.duration(Duration::ZERO, self.workload.max_session_time);
             let limit = if self.rng.chance(200_000) { lifetime / 2 } else { MAX_WAIT };
             let worker = with_settings!(queue.work(move |job| handler.work(job)), settings)
@@ -237,7 +243,8 @@ impl Holder {
 
     /// Cancels, retries and clears jobs, and tries to change their keys with plain writes.
     pub(super) async fn manage_jobs(mut self) {
-        let (clock, timeout) = (self.cluster.clock(), self.workload.timeout);
+        let clock = self.cluster.clock();
+        let timeout = self.workload.timeout;
         while clock.now() < self.workload.until && !self.cluster.has_failed() {
             self.pause(Duration::from_millis(600)).await;
             let Some(member) = self.draw_endpoint() else { continue };
@@ -264,7 +271,8 @@ impl Holder {
     /// Checks that a put or a deletion of a key of a job is refused.
     async fn write_job_key(&mut self, member: &Endpoint, queue: SimQueue, id: &str) {
         let key = Bytes::from([&queue.directory()[..], b"value/", id.as_bytes()].concat());
-        let (store, timeout) = (&member.store, self.workload.timeout);
+        let store = &member.store;
+        let timeout = self.workload.timeout;
         let result = match self.rng.below(3) {
             0 => store.put(key, "forged").timeout(timeout).await.map(drop),
             1 => store.delete(KeyRange::key(key)).timeout(timeout).await.map(drop),

@@ -33,7 +33,8 @@ impl Consumer {
     pub(super) fn draw(&mut self) -> WatcherSpec {
         let (scope, range) = self.draw_range();
         let newest = self.newest.get();
-        let (near, back) = (self.rng.below(50), self.rng.below(200));
+        let near = self.rng.below(50);
+        let back = self.rng.below(200);
         let from = match self.rng.below(8) {
             0 | 1 => Some(newest.saturating_sub(back).max(1)),
             2 => Some(newest + 1 + near),
@@ -82,7 +83,8 @@ impl Consumer {
 /// Applies a watcher's options, except for the start revision and progress notifications.
 macro_rules! with_options {
     ($watch:expr, $options:expr) => {{
-        let (mut watch, options) = ($watch, $options);
+        let mut watch = $watch;
+        let options = $options;
         if options.no_puts {
             watch = watch.no_puts();
         }

@@ -234,7 +234,7 @@
 //!      ├─ managed_lease    how long the holder of a lease can rely on it
 //!      └─ mvcc             keys, revisions and history
 //! ```
-// The only exception is in `vfs/mapped.rs`.
+// The only exception is in `base/vfs/mapped.rs`.
 #![deny(unsafe_code)]
 #![cfg_attr(
     feature = "internals",
@@ -252,60 +252,40 @@
 )]
 
 pub mod admin;
-mod agent;
 mod api;
-mod application_code;
-mod autopilot;
-mod backend;
-mod codec;
+mod base;
+pub mod client;
+mod cluster;
 mod config;
 mod coordination;
-mod entry;
 mod error;
-mod format;
 pub mod guides;
-mod ids;
-pub mod inspect;
-#[cfg(any(test, feature = "internals"))]
-#[doc(hidden)]
-pub mod internals;
-mod lifecycle;
-mod managed_lease;
-mod membership;
 mod mvcc;
 mod node;
-mod remote;
-mod replication;
-mod send_window;
-#[cfg(any(test, feature = "internals"))]
-mod simulated_disk;
+mod requests;
 mod state_machine;
 mod storage;
-mod sync;
-#[cfg(any(test, feature = "internals"))]
-mod test_effort;
-mod time;
+mod testing;
 mod transport;
-mod vec_map;
-mod vfs;
-mod waker_set;
-mod watch_hub;
 
 pub use api::{Access, Call, Compare, Header, Notice, Op, Session, Store};
+pub use base::format::{Format, FormatRange};
+pub use base::ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term, WatchId};
+pub use base::vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 pub use bytes::Bytes;
 pub use config::Config;
 pub use error::{Error, ErrorKind, Result, WriteOutcome};
-pub use format::{Format, FormatRange};
-pub use ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term, WatchId};
 pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
-#[cfg(feature = "test-util")]
-pub use node::LocalCluster;
 pub use node::{
     Backup, BlockingCall, CheckStatus, DiskStatus, Halted, LinkCounts, LinkFaults, LocalEndpoint,
     LocalNetwork, Node, Outage, RaftStatus, Role, StateHash, Status, StoreStatus, TrafficStatus,
 };
+#[cfg(feature = "test-util")]
+pub use testing::LocalCluster;
+#[cfg(any(test, feature = "internals"))]
+#[doc(hidden)]
+pub use testing::internals;
 pub use transport::{Inbox, Lane, Peer, Transport};
-pub use vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 
 /// The content of a [`Backup`], for programs that convert it from or to another format.
 ///
@@ -341,27 +321,6 @@ pub mod barrier {
     pub use crate::coordination::{Barrier, BarrierGuard, DoubleBarrier};
 }
 
-/// Clients: the same [`Store`] in a process that neither votes nor holds the data.
-///
-/// The crate `quorate-tcp` connects clients over TCP with TLS. The items of this module are for
-/// other transports. A client has all calls of a store, within its [`Access`]. When its member
-/// fails, it continues on another one: each write is applied at most once and has its response,
-/// revisions never go back, and watchers miss nothing. The [guide](guides::clients) lists
-/// what differs from a node.
-///
-/// ```no_run
-/// # async fn example(connector: impl quorate::client::Connector) -> quorate::Result<()> {
-/// let store = quorate::client::connect(connector).await?;
-/// store.queue("jobs").enqueue("resize image 7").await?;
-/// store.disconnect().await
-/// # }
-/// ```
-pub mod client {
-    pub use crate::backend::ConnectionState;
-    pub use crate::node::{LocalConnector, connect};
-    pub use crate::remote::{ClientServer, Connector, Link};
-}
-
 /// Leader elections among the processes of an application.
 ///
 /// ```no_run
@@ -387,6 +346,32 @@ pub mod election {
 /// ```
 pub mod group {
     pub use crate::coordination::{Group, GroupMember, GroupWatcher};
+}
+
+/// Reads the directory of a stopped member, or a backup file, and changes neither.
+///
+/// An [`Inspector`] describes and verifies the files, and lists the log. Its [`StoredState`] has
+/// the keys, and rescues them into a backup. All calls block. The program `quorate` of the crate
+/// `quorate-cli` has a command for each of them.
+///
+/// ```no_run
+/// # fn example() -> quorate::Result<()> {
+/// use quorate::inspect::Inspector;
+///
+/// let inspector = Inspector::open("/var/lib/service/store")?;
+/// inspector.verify(|damage| println!("{damage}"))?;
+/// for key in inspector.state()?.keys(.., None)? {
+///     println!("{:?} has {} bytes", key.key, key.value_bytes);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+pub mod inspect {
+    pub use crate::admin::stopped::{
+        ContenderKind, Damage, DirectoryStatus, InspectOptions, InspectProgress, Inspector,
+        KeyDifference, LockEntry, LogEntry, PrefixUsage, Rescue, StateQuery, StateRow, StateStatus,
+        StoredKey, StoredMember, StoredState, StoredStatus,
+    };
 }
 
 /// Requests that read and write keys, and their responses. [`Store`] creates them.
@@ -458,7 +443,9 @@ pub mod lock {
 /// ```
 pub mod members {
     pub use crate::api::{MemberWatcher, Members};
-    pub use crate::membership::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
+    pub use crate::base::members::{
+        MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay,
+    };
 }
 
 /// Job queues, with delays, retries, time limits and dead letters.

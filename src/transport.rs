@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
+use crate::base::ids::{ClusterId, NodeId};
+use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, NodeId};
-use crate::sync::atomic::{AtomicU64, Ordering};
 
 /// The priority of an envelope, which is a message from one member to another.
 ///

@@ -13,100 +13,12 @@
 //! # }
 //! ```
 
-mod client;
-mod frame;
-mod overview;
-mod pipe;
-mod server;
-mod summary;
+// `live/` talks to a running node. `stopped/` reads the files of a stopped member or a backup, and
+// is public as `quorate::inspect`.
+mod live;
+pub(crate) mod stopped;
 
-use std::fmt;
-use std::time::Duration;
-
-pub use self::client::Admin;
-pub use self::overview::{ContenderSummary, LockSummary, Overview, QueueSummary, ShardsSummary};
-use self::overview::{ScanLimits, scan};
-use self::server::AdminServer;
-pub use self::summary::{Alarm, MemberSummary, NodeSummary};
-use crate::api::{Call, Store, wait_ready};
-pub use crate::coordination::ScheduleSummary;
-use crate::error::Result;
-use crate::inspect::StateView;
-use crate::node::{BlockingCall, Node, NodeRef, Status};
-use crate::remote::ClientServer;
-
-/// The size of the results that a request of an [`Admin`] may hold in memory.
-const MAX_RESULT_BYTES: usize = 32 << 20;
-
-/// Describes a node of this process. Created by [`Node::monitor`].
-///
-/// It is cheap to clone, and can outlive the node.
-///
-/// ```no_run
-/// # async fn example(node: quorate::Node) -> quorate::Result<()> {
-/// for queue in node.monitor().overview().await?.queues {
-///     println!("{} has {} dead jobs", queue.name, queue.dead);
-/// }
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Clone)]
-pub struct Monitor {
-    node: NodeRef,
-}
-
-impl Monitor {
-    /// Returns what [`Node::status`] returns.
-    pub fn status(&self) -> Status {
-        self.node.status()
-    }
-
-    /// Does what [`Node::wait_ready`] does, and has its errors.
-    pub fn wait_ready(&self, timeout: Duration) -> Call<()> {
-        wait_ready(&self.node.store(), timeout)
-    }
-
-    /// Returns the members, locks, queues, schedules, shards and alarms, as this node knows them.
-    ///
-    /// The call waits up to half an election timeout for a quorum, and otherwise returns older
-    /// data. It examines at most 50,000 keys and copies about 8 MiB, and [`Overview::omitted`] says
-    /// what it has left out. Writes continue meanwhile.
-    ///
-    /// # Errors
-    ///
-    /// [`is_closed`](crate::Error::is_closed) or [`is_halted`](crate::Error::is_halted) if the
-    /// node has ended, unless a disk failure is the cause.
-    pub fn overview(&self) -> BlockingCall<Overview> {
-        let monitor = self.clone();
-        BlockingCall::new(move || scan(&monitor, ScanLimits::BRIEF, &monitor.node.store()))
-    }
-
-    /// Pins the state for a caller with the access of `store`.
-    fn view(&self, store: &Store) -> Result<StateView> {
-        let mut view = self.node.with_state(|core| StateView::new(core.machine()))??;
-        view.readable = store.scope().readable();
-        view.max_bytes = MAX_RESULT_BYTES;
-        Ok(view)
-    }
-}
-
-impl fmt::Debug for Monitor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Monitor").field(&self.node.store()).finish()
-    }
-}
-
-impl Node {
-    /// Returns a handle that describes this node and its cluster to an operator.
-    pub fn monitor(&self) -> Monitor {
-        Monitor { node: NodeRef::new(self) }
-    }
-
-    /// Returns a server for [clients](crate::client) and for each [`Admin`].
-    ///
-    /// Create one server for a node, and clone it: its limits apply to all its clients together.
-    pub fn client_server(&self) -> ClientServer {
-        let admin = AdminServer::new(self.monitor());
-        ClientServer::new(NodeRef::new(self).backend(), Some(Box::new(admin)))
-    }
-}
+pub use self::live::{
+    Admin, Alarm, ContenderSummary, LockSummary, MemberSummary, Monitor, NodeSummary, Overview,
+    QueueSummary, ScheduleSummary, ShardsSummary,
+};

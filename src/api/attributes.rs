@@ -7,9 +7,9 @@ use bytes::Bytes;
 use super::call::{Call, CallContext};
 use super::kv::write_error;
 use crate::api::Store;
-use crate::backend::{Lookup, Request};
 use crate::error::Result;
 use crate::mvcc::{IntoBytes, KeyRange};
+use crate::requests::{Lookup, Request};
 use crate::state_machine::{AttributeChanges, Command, CommandResponse, check_attribute_changes};
 
 /// A handle to the attributes: replicated data of the application that is not part of the keys.

@@ -30,11 +30,11 @@ pub(crate) use self::response::{FromResponse, PendingResponse, unexpected_respon
 pub(crate) use self::steps::{Steps, StepsLeft, yield_now};
 use super::kv::encode_command;
 use crate::api::Store;
-use crate::backend::{Request, Scheduler};
+use crate::base::sync::atomic::{AtomicBool, Ordering};
+use crate::base::sync::thread::{self, Thread};
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::{Request, Scheduler};
 use crate::state_machine::{Command, CommandResponse};
-use crate::sync::atomic::{AtomicBool, Ordering};
-use crate::sync::thread::{self, Thread};
 
 /// How much longer than its timeout a blocking call waits for the timeout error of the node.
 ///

@@ -21,11 +21,11 @@ use futures_core::stream::{FusedStream, Stream};
 use super::read_query::{Read, ReadQuery, impl_freshness_options};
 use crate::api::Store;
 use crate::api::call::{FromResponse, MethodCall, PendingResponse, Steps, impl_call};
-use crate::backend::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
+use crate::base::ids::Revision;
+use crate::base::time::Instant;
 use crate::error::Result;
-use crate::ids::Revision;
 use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, MvccReader, RevisionPin};
-use crate::time::Instant;
+use crate::requests::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
 
 /// The number of keys in the first chunk.
 const FIRST_CHUNK_KEYS: usize = 10;

@@ -8,10 +8,10 @@ use super::Store;
 use super::call::{CallContext, FromResponse, MethodCall, PlainMethod, on_response};
 use super::kv::encode_command;
 use super::txn::{Compare, Op, Txn, TxnResponse};
-use crate::backend::{Request, Submission, SubmitMode};
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, Result};
-use crate::ids::{LeaseId, Revision};
-use crate::managed_lease::PendingDeletion;
+use crate::requests::PendingDeletion;
+use crate::requests::{Request, Submission, SubmitMode};
 use crate::state_machine::{Command, CommandResponse};
 
 /// The deletion of a key that its caller no longer needs.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::call::Call;
 use crate::api::{Members, Store};
-use crate::backend::Request;
+use crate::base::ids::NodeId;
+use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::NodeId;
-use crate::time::Instant;
+use crate::requests::Request;
 
 /// Creates a call that transfers the leadership to another member.
 pub(crate) fn transfer_leader(store: &Store, to: NodeId) -> Call<()> {

@@ -15,15 +15,15 @@ use super::call::{Call, CallContext, Method, PendingResponse, Steps, SubmitConte
 use super::chunks::read_chunk;
 use super::read_query::{Read, ReadQuery, read_in_steps};
 use super::{Scope, Store, Watch, Watcher};
-use crate::backend::{Freshness, LocalData, Lookup, MAX_NAMED_LEASES, Request, Response};
+use crate::base::ids::{LeaseId, NodeId, Revision};
+use crate::base::vec_map::{VecMap, VecSet};
 use crate::error::{Error, Result};
-use crate::ids::{LeaseId, NodeId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, MvccReader, RangePage};
+use crate::requests::{Freshness, LocalData, Lookup, MAX_NAMED_LEASES, Request, Response};
 use crate::state_machine::KeyIdentity;
-use crate::vec_map::{VecMap, VecSet};
 
 impl<Q: ReadQuery> Method for Read<Q> {
-    type NodeResponse = Response;
+    type BackendResponse = Response;
     type Response = Q::Response;
     const IS_WRITE: bool = false;
 

@@ -15,15 +15,15 @@ use bytes::Bytes;
 use crate::api::call::{Notice, PendingResponse};
 use crate::api::watch::Watcher;
 use crate::api::{ReservedKey, SessionRef, Store};
-use crate::backend::Response;
+use crate::base::ids::Revision;
+use crate::base::sync::Mutex;
+use crate::base::sync::atomic::{AtomicBool, Ordering};
+use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::mvcc::KeyValue;
+use crate::requests::Response;
 use crate::state_machine::queue::JobKey;
 use crate::state_machine::{CommandResponse, KeyIdentity, Rejection};
-use crate::sync::Mutex;
-use crate::sync::atomic::{AtomicBool, Ordering};
-use crate::waker_set::{WakerSet, WakerSlot};
 
 /// The maximum number of fences of a handle. Each one costs a lookup for every write.
 const MAX_FENCES: usize = 16;

@@ -13,10 +13,10 @@ use super::lease::effective_ttl;
 use super::response::{DeleteResponse, PutResponse};
 use super::txn::{Op, OpKind, PutOp};
 use crate::api::Store;
-use crate::backend::Limits;
+use crate::base::ids::LeaseId;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::LeaseId;
 use crate::mvcc::KeyRange;
+use crate::requests::Limits;
 use crate::state_machine::txn::{DeleteCommand, ExtendedPutCommand, PutCommand};
 use crate::state_machine::{Command, CommandResponse, Restriction};
 
@@ -167,7 +167,7 @@ impl Put {
 }
 
 impl Method for PutMethod {
-    type NodeResponse = CommandResponse;
+    type BackendResponse = CommandResponse;
     type Response = PutResponse;
 
     const IS_WRITE: bool = true;
@@ -278,7 +278,7 @@ impl Delete {
 }
 
 impl Method for DeleteMethod {
-    type NodeResponse = CommandResponse;
+    type BackendResponse = CommandResponse;
     type Response = DeleteResponse;
 
     const IS_WRITE: bool = true;

@@ -6,10 +6,10 @@ use super::call::{
 use super::kv::{encode_command, write_error};
 use super::response::{CompactResponse, HashResponse, Header};
 use crate::api::Store;
-use crate::backend::{KeyHash, Lookup, Request, Response};
+use crate::base::ids::Revision;
 use crate::error::Result;
-use crate::ids::Revision;
 use crate::mvcc::STEP_KEYS;
+use crate::requests::{KeyHash, Lookup, Request, Response};
 use crate::state_machine::{Command, CommandResponse};
 
 /// A request that discards old versions, created by [`Store::compact`](crate::Store::compact).
@@ -69,7 +69,7 @@ impl Compact {
 }
 
 impl Method for CompactMethod {
-    type NodeResponse = CommandResponse;
+    type BackendResponse = CommandResponse;
     type Response = CompactResponse;
 
     const IS_WRITE: bool = true;
@@ -152,7 +152,7 @@ impl HashRead {
 }
 
 impl Method for HashMethod {
-    type NodeResponse = Response;
+    type BackendResponse = Response;
     type Response = HashResponse;
 
     const IS_WRITE: bool = false;

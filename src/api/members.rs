@@ -7,13 +7,13 @@ use std::time::Duration;
 use super::call::{Call, CallContext};
 use super::kv::write_error;
 use crate::api::Store;
-use crate::backend::Request;
+use crate::base::ids::{Index, NodeId};
+use crate::base::members::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES, MemberList};
+use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::config::check_text;
 use crate::error::{Error, Result};
-use crate::ids::{Index, NodeId};
-use crate::membership::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES, MemberList};
+use crate::requests::Request;
 use crate::state_machine::{Command, CommandResponse, InviteCommand, MemberChange};
-use crate::sync::atomic::{AtomicU64, Ordering};
 
 /// A handle that lists and changes the members of a cluster: see [`Node::members`].
 ///

@@ -22,7 +22,7 @@
 //!   applied, at most once.
 //! - No builder reads, changes or returns a key that its scope has not translated (`scope.rs`).
 //! - This module has no threads, timers or locks of its own. It works with every
-//!   [`Backend`](crate::backend::Backend). Only `direct_reads.rs` asks for its kind.
+//!   [`Backend`](crate::requests::Backend). Only `direct_reads.rs` asks for its kind.
 
 mod access;
 mod attributes;

@@ -13,12 +13,12 @@ use super::response::{GetResponse, Header, RangeResponse};
 use super::txn::{Op, OpKind};
 use crate::api::Store;
 use crate::api::call::{FromResponse, MethodCall, Steps, impl_call, unexpected_response};
-use crate::backend::{Freshness, Lookup, Response};
+use crate::base::ids::Revision;
+use crate::base::time::Instant;
 use crate::error::Result;
-use crate::ids::Revision;
 use crate::mvcc::{KeyRange, MvccReader, Order, Query, RangePage, SortBy};
+use crate::requests::{Freshness, Lookup, Response};
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
-use crate::time::Instant;
 
 /// Reads one key. Created by [`Store::get`].
 ///

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use super::call::{FromResponse, PendingResponse, Steps};
 use crate::api::Store;
-use crate::backend::{Backend, Request, Submission, SubmitMode, check_response_size};
+use crate::base::ids::Revision;
+use crate::base::time::Instant;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
+use crate::mvcc::watch::ValueLoader;
 use crate::mvcc::{KeyValue, KeyValues, MissingValues, NeedsValues};
-use crate::time::Instant;
-use crate::watch_hub::ValueLoader;
+use crate::requests::{Backend, Request, Submission, SubmitMode, check_response_size};
 
 impl Store {
     /// Asks the node for values. The response has the same keys, in the same order.

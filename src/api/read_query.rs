@@ -6,10 +6,10 @@
 
 use super::call::{Steps, yield_now};
 use crate::api::Store;
-use crate::backend::{Freshness, Lookup, Response};
+use crate::base::time::Instant;
 use crate::error::Result;
 use crate::mvcc::{LongRead, MissingValues, MvccReader, ReadInSteps, STEP_KEYS};
-use crate::time::Instant;
+use crate::requests::{Freshness, Lookup, Response};
 
 /// The method of all reads. By default a read is linearizable.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::api::Store;
-use crate::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
+use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
 use crate::mvcc::KeyValue;
 use crate::state_machine::queue::{JobOutcome, generated_id};
 

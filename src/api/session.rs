@@ -18,12 +18,12 @@ use crate::api::call::{
 };
 use crate::api::kv::{encode_command, write_error};
 use crate::api::lease::{effective_ttl, renew_command};
-use crate::backend::{Request, Submission, SubmitMode};
+use crate::base::ids::LeaseId;
+use crate::base::waker_set::WakerSlot;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::LeaseId;
-use crate::managed_lease::{LeaseOpened, LeaseOpening, ManagedLease, closing_error};
+use crate::requests::{LeaseOpened, LeaseOpening, ManagedLease, closing_error};
+use crate::requests::{Request, Submission, SubmitMode};
 use crate::state_machine::{Command, CommandResponse, Rejection};
-use crate::waker_set::WakerSlot;
 
 /// A request that opens a [`Session`], created by [`Store::session`](crate::Store::session).
 ///
@@ -71,12 +71,12 @@ pub(crate) struct OpenMethod {
     adopted: Option<LeaseId>,
     is_tied: bool,
     /// The deadline of the call, after it has started.
-    deadline: crate::time::Instant,
+    deadline: crate::base::time::Instant,
 }
 
 impl OpenMethod {
     pub(crate) fn new(ttl: Duration) -> Self {
-        Self { ttl, adopted: None, is_tied: false, deadline: crate::time::Instant::default() }
+        Self { ttl, adopted: None, is_tied: false, deadline: crate::base::time::Instant::default() }
     }
 }
 
@@ -139,7 +139,7 @@ impl OpenSession {
 }
 
 impl Method for OpenMethod {
-    type NodeResponse = LeaseOpened;
+    type BackendResponse = LeaseOpened;
     type Response = Session;
 
     const IS_WRITE: bool = true;

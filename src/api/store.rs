@@ -14,10 +14,10 @@ use crate::api::{
     RevokeResponse, Scope, TimeToLive, TimeToLiveMethod, Transact, Transaction, Txn, Watch,
     WatchSet, keep_alive, leases, revoke,
 };
-use crate::backend::{Backend, ConnectionState, Request};
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, Result};
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{IntoBytes, KeyRange, Query};
+use crate::requests::{Backend, ConnectionState, Request};
 
 /// A handle to the data of a cluster, created by [`Node::store`](crate::Node::store), or for a
 /// process that is no member by [`connect`](crate::client::connect).

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use super::call::{FromResponse, MethodCall, PendingResponse, PlainMethod, block_on};
 use super::{Scope, Store};
-use crate::backend::{
+use crate::base::time::Instant;
+use crate::error::{Error, Result};
+use crate::requests::{
     Backend, BackendInfo, Limits, Request, Submission, SubmitMode, shutdown_error,
 };
-use crate::error::{Error, Result};
-use crate::time::Instant;
 
 impl Store {
     pub(crate) fn new(backend: Arc<dyn Backend>) -> Self {

@@ -26,10 +26,10 @@ use super::call::polled_after_completion;
 use super::response::Header;
 use super::txn::TxnRequest;
 use crate::api::Store;
-use crate::backend::Freshness;
+use crate::base::sync::Mutex;
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::Freshness;
 use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
-use crate::sync::Mutex;
 
 /// The default of [`Transact::max_attempts`].
 const MAX_ATTEMPTS: u32 = 256;

@@ -15,8 +15,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::vfs::{ContainedVfs, Vfs};
 use crate::error::Result;
-use crate::vfs::{ContainedVfs, Vfs};
 
 pub use self::settings::Config;
 pub use self::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_text};

@@ -13,9 +13,9 @@ use super::file::FileValue;
 #[cfg(feature = "serde")]
 use super::validation::is_size;
 use super::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_range};
+use crate::base::format::FormatRange;
+use crate::base::members::MAX_MEMBERS;
 use crate::error::Result;
-use crate::format::FormatRange;
-use crate::membership::MAX_MEMBERS;
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)

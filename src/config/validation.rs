@@ -4,8 +4,8 @@ use std::fmt::Debug;
 use std::path::{Component, Path, PathBuf};
 
 use super::Config;
+use crate::base::members::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES};
 use crate::error::{Error, Result};
-use crate::membership::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES};
 
 /// The size of the largest write that any valid configuration allows, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 64 << 20;

@@ -20,8 +20,8 @@ use crate::api::{
     IntoBytes, KeyValue, ReservedKind, Session, SessionRef, Store, decode_text, escape_name,
     unescape_name,
 };
+use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 
 /// A group of running processes, each with a name and a value such as its address.
 ///

@@ -11,8 +11,8 @@ use super::role::{StopSignal, run_unless};
 use super::wait_queue::{WaitQueueEntry, leave};
 use crate::api::call::{Call, CallContext, Notice};
 use crate::api::{KeyAge, KeyDeletion, SessionRef, Store};
+use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
 
 /// The ownership of a [`Lock`](crate::lock::Lock), of an [`RwLock`](crate::lock::RwLock), or of a
 /// permit of a [`Semaphore`](crate::lock::Semaphore).

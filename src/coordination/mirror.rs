@@ -9,8 +9,8 @@ use bytes::Bytes;
 use crate::api::call::CallContext;
 use crate::api::watch::{Pull, PullResult, WatchEnd, WatchEndState, Watcher, node_end};
 use crate::api::{KeyRange, KeyValue, Store};
+use crate::base::ids::Revision;
 use crate::error::Result;
-use crate::ids::Revision;
 
 /// The keys of a directory at one revision. It yields an item at first, and after changes.
 #[derive(Debug)]

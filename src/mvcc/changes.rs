@@ -12,8 +12,8 @@ use super::history::HistoryChunk;
 use super::index::KeyIndex;
 use super::record::{Position, Record};
 use super::{KeyValue, KeyValues, MvccReader};
-use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
-use crate::ids::Revision;
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::ids::Revision;
 use crate::mvcc::KeyRange;
 
 /// The number of records to fetch from the history at a time.

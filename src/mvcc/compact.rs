@@ -26,8 +26,8 @@ use std::collections::VecDeque;
 use super::prefetch::Batch;
 use super::record::{Position, Record};
 use super::{Mvcc, PREFETCH_KEYS, Revision};
+use crate::base::ids::COUNTER_LIMIT;
 use crate::error::{Error, Result};
-use crate::ids::COUNTER_LIMIT;
 
 /// Copying a block that a state snapshot still uses costs as much as examining this many records.
 const BLOCK_COPY_WORK: usize = 32;
@@ -261,7 +261,7 @@ impl Mvcc {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::LeaseId;
+    use crate::base::ids::LeaseId;
 
     /// CMP-8: this holds without defragmentation, which waits for a pause in the compactions.
     #[test]

@@ -2,9 +2,9 @@
 
 use super::query::resolve_revision;
 use super::{PinnedHistory, Record};
-use crate::codec::checksum;
+use crate::base::codec::checksum;
+use crate::base::ids::Revision;
 use crate::error::Result;
-use crate::ids::Revision;
 
 /// Deciding whether a record is garbage costs as much as examining this many keys.
 const SEARCH_COST: usize = 8;

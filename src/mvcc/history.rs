@@ -10,7 +10,7 @@ use std::sync::Arc;
 use self::block::HistoryBlock;
 use super::prefetch::Batch;
 use super::record::{Position, Record, RecordPages};
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 
 /// The number of records in a full block.
 ///
@@ -234,7 +234,7 @@ impl MvccHistory {
             let Some(record) = &block.slots()[slot] else { continue };
             let Some(new) = (max > 0).then(|| copy(record)).flatten() else { break };
             next = Some(new.next_position());
-            max = max - 1;
+            max -= 1;
             block.replace(slot, new);
         }
         next

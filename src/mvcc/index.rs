@@ -27,8 +27,8 @@ use super::record::{Position, Record};
 use super::sizes::RecordSizes;
 use super::tree::{KeyTree, SPARSE_SLOTS, Visitor, Walk, WalkStop};
 use super::value_files::ValueFiles;
+use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::mvcc::KeyRange;
 
 /// The keys of the store with all their versions, and the revisions that can be read.

@@ -5,9 +5,9 @@ use std::fmt;
 use bytes::{BufMut, Bytes};
 
 use super::record::{Position, Record, fmt_version};
-use crate::codec::{ByteReader, ByteWriter, Encode, IntegerFormat, Malformed, put_len};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, IntegerFormat, Malformed, put_len};
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{LeaseId, Revision};
 
 /// A key and its value at some revision.
 ///

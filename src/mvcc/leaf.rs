@@ -7,7 +7,7 @@ use super::older_versions::{KeyHistory, OlderVersions};
 use super::prefetch::CACHE_LINE_BYTES;
 use super::record::{Position, Record, RecordTag};
 use super::scan::ReadPoint;
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 
 /// The maximum number of keys in a leaf.
 ///

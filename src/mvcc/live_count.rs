@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use super::leaf::LivenessChange;
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 
 /// The number of live keys below a node, and the revision that last changed this number.
 ///

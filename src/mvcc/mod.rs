@@ -142,6 +142,7 @@ pub mod tests;
 mod tree;
 mod value_files;
 mod view;
+pub mod watch;
 mod write;
 
 use std::sync::Arc;
@@ -174,7 +175,7 @@ pub use self::view::{MvccView, ReadError};
 use self::write::SuspendedTxn;
 pub use self::write::WriteTxn;
 
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 
 /// The revision of a new, empty store.
 const INITIAL_REVISION: Revision = Revision::new(1);

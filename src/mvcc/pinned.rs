@@ -12,8 +12,8 @@ use std::sync::{Arc, OnceLock};
 use super::history::PinnedRecords;
 use super::value_files::{ReadPattern, VALUE_BATCH_BYTES, ValueFiles, check_whole};
 use super::{Mvcc, Position, PositionList, Record};
+use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 
 /// The maximum number of records whose values are read together.
 const BATCH_RECORDS: usize = 1024;

@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::index::{IndexReplaced, KeyIndex};
+use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 
 /// The pins of a store, and the bound up to which records may be freed.
 #[derive(Default)]

@@ -12,8 +12,8 @@
 use bytes::{Bytes, BytesMut};
 
 use super::Position;
-use crate::codec::{ByteReader, ByteWriter, Encode, Malformed};
-use crate::ids::{COUNTER_LIMIT, Revision};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed};
+use crate::base::ids::{COUNTER_LIMIT, Revision};
 
 /// Positions in ascending order. See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -109,7 +109,7 @@ impl PositionRun {
         let fits =
             (is_within || is_next) && (self.len == 1 || is_within == self.is_within_revision);
         if fits {
-            self.len = self.len + 1;
+            self.len += 1;
             self.is_within_revision = is_within;
         }
         fits
@@ -171,7 +171,7 @@ impl PositionCursor {
         match &mut self.run {
             Some(run) if count < run.len => {
                 run.first = run.nth(count);
-                run.len = run.len - count;
+                run.len -= count;
             }
             _ => self.next_run(),
         }
@@ -197,8 +197,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::codec::decode_all;
-    use crate::test_effort::proptest_cases;
+    use crate::base::codec::decode_all;
+    use crate::testing::effort::proptest_cases;
 
     fn position((main, sub): (u64, u32)) -> Position {
         (Revision::new(main), sub)

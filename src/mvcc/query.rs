@@ -5,9 +5,9 @@
 //! covers the whole range, except with [`Query::skips_reserved`].
 
 use super::{KeyValue, Record};
-use crate::codec::impl_encode;
+use crate::base::codec::impl_encode;
+use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::mvcc::KeyRange;
 
 /// The field by which a range read sorts its keys.

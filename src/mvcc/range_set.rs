@@ -6,7 +6,7 @@ use std::ops::Bound::{Included, Unbounded};
 use bytes::Bytes;
 
 use super::keys::{KeyRange, MIN_KEY};
-use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 
 /// A set of keys: the union of some ranges. The default is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

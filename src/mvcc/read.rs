@@ -8,8 +8,8 @@ use super::index::{KeyIndex, WalkRange};
 use super::pins::RevisionPin;
 use super::query::{Query, RangePage};
 use super::scan::RangeScan;
+use crate::base::ids::Revision;
 use crate::error::Result;
-use crate::ids::Revision;
 use crate::mvcc::KeyRange;
 
 /// Reads the store at published revisions. It is cheap to clone and can move to any thread.

@@ -7,8 +7,8 @@ use std::fmt;
 use append_only_bytes::{AppendOnlyBytes, BytesSlice};
 use bytes::{BufMut, BytesMut};
 
-use crate::codec::Encode;
-use crate::ids::{LeaseId, Revision};
+use crate::base::codec::Encode;
+use crate::base::ids::{LeaseId, Revision};
 
 /// The offset of the tag in a record.
 const TAG_AT: usize = 1;

@@ -13,8 +13,8 @@ use super::sizes::RecordSizes;
 use super::sort::KeySorter;
 use super::tree::KeyTree;
 use super::{GcProgress, INITIAL_REVISION, Mvcc};
+use crate::base::ids::{COUNTER_LIMIT, Revision};
 use crate::error::{Error, Result};
-use crate::ids::{COUNTER_LIMIT, Revision};
 
 impl Mvcc {
     /// Rebuilds a store from its records, in ascending order of position, and publishes it.

@@ -19,7 +19,7 @@ use super::live_count::LiveCount;
 use super::query::{Order, Query, RangePage, SortBy};
 use super::tree::Visitor;
 use super::{KeyValue, NeedsValues, Record, VALUE_BATCH_BYTES, is_skipped};
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 
 /// Adding a key to the heap, or taking one out, costs as much as examining this many keys.
 const HEAP_COST: usize = 8;

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::record::Record;
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 
 /// The total sizes of the records in bytes, with evicted values. Any thread can read them.
 ///

@@ -12,9 +12,9 @@ use proptest::prelude::*;
 use self::model::{KEY_COUNT, MvccHarness, MvccOp, MvccRead, key};
 use super::record::RecordFields;
 use super::*;
-use crate::ids::LeaseId;
+use crate::base::ids::LeaseId;
 use crate::mvcc::KeyRange;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 fn op() -> impl Strategy<Value = MvccOp> {
     prop_oneof![

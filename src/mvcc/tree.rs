@@ -29,7 +29,7 @@ use super::fence_keys::{FenceKeys, common_prefix_len, separator};
 use super::leaf::{LEAF_SLOTS, Leaf, LivenessChange};
 use super::live_count::LiveCount;
 use super::query::Order;
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 
 /// The maximum number of children of an inner node.
 ///

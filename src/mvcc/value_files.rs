@@ -10,8 +10,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::{KeyValue, MvccReader, Position, RangePage, Record};
+use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
 
 /// The maximum size of the values that one response loads from the disk.
 const MAX_LOADED_BYTES: usize = 1 << 30;
@@ -174,8 +174,8 @@ impl MvccReader {
                 return;
             }
             let Some(files) = files.get_or_insert_with(|| self.files_at(oldest)) else { return };
-            reads = reads + 1;
-            bytes = bytes + kv.value_len();
+            reads += 1;
+            bytes += kv.value_len();
             let may_read =
                 stubs.is_empty() && reads <= MAX_CACHED_READS && bytes <= MAX_CACHED_BYTES;
             match may_read.then(|| files.try_read(kv.record())).flatten() {

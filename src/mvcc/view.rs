@@ -7,8 +7,8 @@ use super::leaf::Leaf;
 use super::query::{Query, RangePage, resolve_revision};
 use super::scan::RangeScan;
 use super::{KeyValue, Record};
+use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::mvcc::KeyRange;
 
 /// The state of the store at one revision. Concurrent writes do not change it.

@@ -4,8 +4,8 @@ use super::index::WalkRange;
 use super::record::{Record, RecordFields};
 use super::scan::ReadPoint;
 use super::{DeferredRange, KeyValue, MAX_REVISION, Mvcc, MvccView, Query, RevisionPin};
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::Result;
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
 
 /// A write transaction: any number of changes that share one main revision.

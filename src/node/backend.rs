@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::shared::NodeShared;
-use crate::backend::{
+use crate::base::format::Format;
+use crate::base::ids::{LeaseId, NodeId, Term};
+use crate::base::sync::atomic::Ordering;
+use crate::base::sync::thread;
+use crate::base::time::Instant;
+use crate::cluster::lifecycle::Core;
+use crate::error::Result;
+use crate::mvcc::MvccReader;
+use crate::mvcc::watch::WatchSource;
+use crate::requests::LeaseReleases;
+use crate::requests::{
     Backend, BackendInfo, ConnectionState, Limits, LocalData, MAX_NAMED_LEASES, Scheduler,
     Submission, SubmitMode,
 };
-use crate::error::Result;
-use crate::format::Format;
-use crate::ids::{LeaseId, NodeId, Term};
-use crate::lifecycle::NodeCore;
-use crate::managed_lease::LeaseReleases;
-use crate::mvcc::MvccReader;
-use crate::sync::atomic::Ordering;
-use crate::sync::thread;
-use crate::time::Instant;
-use crate::watch_hub::WatchSource;
 
 /// How long a caller's thread polls for its response after its own sync, before it blocks.
 const POLL_AFTER_SYNC: Duration = Duration::from_micros(60);
@@ -75,7 +75,7 @@ impl Backend for NodeShared {
     fn connection_state(&self) -> ConnectionState {
         // The flag spares a connected node the driver lock.
         if !self.is_connected.load(Ordering::Acquire)
-            && let Some((since, reason)) = self.with_core(NodeCore::outage)
+            && let Some((since, reason)) = self.with_core(Core::outage)
         {
             return ConnectionState::Reconnecting { since: self.clock.system_time(since), reason };
         }

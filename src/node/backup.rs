@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::blocking_call::BlockingCall;
+use crate::base::format::FormatRange;
+use crate::base::ids::{ClusterId, Incarnation, Index, Revision};
+use crate::base::vfs::{Disk, Vfs, absolute, parent_dir};
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::FormatRange;
-use crate::ids::{ClusterId, Incarnation, Index, Revision};
 use crate::mvcc::RecordPages;
 use crate::node::driver::{read_backup, snapshot_head};
 use crate::state_machine::{BackupHead, BackupVersion, StateSnapshot, encode_sections};
 use crate::storage;
-use crate::vfs::{Disk, Vfs, absolute, parent_dir};
 
 /// A description of a backup file.
 ///
@@ -206,7 +206,7 @@ impl Backup {
         mut writer: impl Write,
         head: &storage::SnapshotHeader,
         keys: usize,
-        sections: impl Iterator<Item = Result<crate::entry::Section>>,
+        sections: impl Iterator<Item = Result<crate::base::entry::Section>>,
     ) -> Result<Self> {
         let failed = |error| Error::io("cannot write the backup", error);
         let sink = |bytes: &[u8]| writer.write_all(bytes).map_err(failed);

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use super::shared::NodeShared;
 use super::snapshot_pace::SnapshotPace;
+use crate::base::vfs::{Disk, absolute};
 use crate::error::{Error, Result};
 use crate::mvcc::Record;
 use crate::state_machine::{BackupHead, BackupVersion, StateSnapshot, decode_sections};
 use crate::storage;
-use crate::vfs::{Disk, absolute};
 
 /// The reader of a node pauses each time it has returned this many bytes.
 const PAUSE_BYTES: usize = 256 << 10;

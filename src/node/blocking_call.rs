@@ -5,9 +5,9 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use crate::base::sync::oneshot::{self, AsyncReceiver};
+use crate::base::sync::thread::{self, JoinHandle};
 use crate::error::{Error, Result};
-use crate::sync::oneshot::{self, AsyncReceiver};
-use crate::sync::thread::{self, JoinHandle};
 
 use super::shared::panic_error;
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 use super::shared::NodeShared;
 use crate::api::call::FromResponse;
 use crate::api::changed_member;
-use crate::backend::{Backend, Request, Submission, SubmitMode};
+use crate::base::members::MemberState;
+use crate::base::sync::atomic::Ordering;
+use crate::base::time::Instant;
+use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
-use crate::lifecycle::NodeCore;
-use crate::membership::MemberState;
-use crate::sync::atomic::Ordering;
-use crate::time::Instant;
+use crate::requests::{Backend, Request, Submission, SubmitMode};
 
 impl NodeShared {
     /// Implements [`Node::close`](super::Node::close).
@@ -53,11 +53,11 @@ impl NodeShared {
         self.mailbox.start_drain();
         // The leadership comes first: a leader whose disk hangs can revoke no lease, but the next
         // leader can.
-        if let Some(to) = self.with_core(NodeCore::successor) {
+        if let Some(to) = self.with_core(Core::successor) {
             self.request(Request::Transfer(to), timeout / 4);
         }
         self.request(Request::EndSessions, timeout / 2);
-        if self.with_core(NodeCore::delays_close) {
+        if self.with_core(Core::delays_close) {
             let cluster = self.ids.cluster();
             let member = &*self.name;
             tracing::warn!(%cluster, member, "closing before the votes have moved");

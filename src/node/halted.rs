@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::shared::NodeShared;
 use crate::api::block_on;
+use crate::base::waker_set::WakerSlot;
 use crate::error::Error;
-use crate::waker_set::WakerSlot;
 
 /// A future that returns why a node has stopped. Created by [`Node::halted`](crate::Node::halted).
 ///

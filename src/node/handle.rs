@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::{Call, Members, Store, attributes_changed, found, transfer_leader, wait_ready};
-use crate::application_code::panic_text;
-use crate::backend::Backend;
+use crate::base::application_code::panic_text;
+use crate::base::ids::NodeId;
+use crate::base::vfs::absolute;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::NodeId;
+use crate::requests::Backend;
 use crate::state_machine::StateSnapshot;
 use crate::transport::Transport;
-use crate::vfs::absolute;
 
 use super::backup::Backup;
 use super::backup_reader::BackupReader;
@@ -426,6 +426,12 @@ impl Node {
     pub fn leave(&self, timeout: Duration) -> BlockingCall<()> {
         let shared = Arc::clone(&self.shared);
         BlockingCall::new(move || shared.leave(timeout))
+    }
+
+    /// Ends this node as dropping it does, although other references to it may exist.
+    #[cfg(feature = "test-util")]
+    pub(crate) fn shut_down(&self, timeout: Duration) -> Result<()> {
+        self.shared.shut_down(self.shared.clock.now().after(timeout))
     }
 }
 

@@ -22,11 +22,11 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
-use super::clock::NodeClock;
-use crate::ids::NodeId;
-use crate::time::Instant;
+use crate::base::clock::MonotonicClock;
+use crate::base::ids::NodeId;
+use crate::base::time::Instant;
+use crate::base::vec_map::{VecMap, VecSet};
 use crate::transport::{Inbox, Lane, Peer, Transport};
-use crate::vec_map::{VecMap, VecSet};
 
 /// The maximum size of all delayed envelopes of a network in bytes.
 ///
@@ -390,7 +390,7 @@ impl Drop for LocalEndpoint {
         };
         let others = routes.listeners.iter().filter_map(|it| it.receiver(Outage::Incoming));
         let witnesses: Vec<_> = others.filter(is_linked).collect();
-        let now = NodeClock::start().system_time(Instant::default());
+        let now = MonotonicClock::start().system_time(Instant::default());
         if was_reachable {
             routes.ended_at.insert(own.id(), now);
         }
@@ -475,7 +475,7 @@ fn start_delay_thread(routes: Arc<Mutex<RouteTable>>) -> Sender<DelayedEnvelope>
 
 /// Delivers each delayed envelope when it is due, until the queue is closed.
 fn deliver_delayed(arrivals: &Receiver<DelayedEnvelope>, routes: &Mutex<RouteTable>) {
-    let clock = NodeClock::start();
+    let clock = MonotonicClock::start();
     // By due time and number, so that envelopes with equal due times keep their order.
     let mut waiting: BTreeMap<(Instant, u64), DelayedEnvelope> = BTreeMap::new();
     for number in 0.. {

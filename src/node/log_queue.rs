@@ -13,17 +13,17 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-#[cfg(feature = "metrics")]
-use crate::agent::duration_histogram::DurationHistogram;
+use crate::base::ids::Index;
+use crate::base::sync::channel::{self, Receiver, RecvTimeoutError, Sender};
+use crate::base::sync::{Condvar, Mutex};
+use crate::base::time::Instant;
+use crate::cluster::io::{Input, LogWrite};
+use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Index;
-use crate::lifecycle::NodeCore;
 use crate::node::driver::LogStorage;
-use crate::replication::io::{Input, LogWrite};
+#[cfg(feature = "metrics")]
+use crate::requests::duration_histogram::DurationHistogram;
 use crate::storage::{LogRoom, WalStats};
-use crate::sync::channel::{self, Receiver, RecvTimeoutError, Sender};
-use crate::sync::{Condvar, Mutex};
-use crate::time::Instant;
 
 use super::shared::{NodeShared, panic_error};
 
@@ -192,7 +192,7 @@ impl LogQueue {
 
     /// Records the last hard state of the node, and closes the log.
     fn finish(&self, shared: &NodeShared) {
-        let hard_state = shared.with_core(NodeCore::final_hard_state);
+        let hard_state = shared.with_core(Core::final_hard_state);
         let mut state = self.state.lock();
         while state.busy_since.is_some() {
             self.changed.wait(&mut state);

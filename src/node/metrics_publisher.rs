@@ -1,4 +1,4 @@
-//! Publishes the metrics of nodes and clients through the crate `metrics`.
+//! Publishes the metrics of a node through the crate `metrics`.
 //!
 //! Requests only increment counters. Once a second, the node thread reads the status and passes all
 //! metrics to the recorder of the application, without holding a lock. The application can install
@@ -10,15 +10,13 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use metrics::{Gauge, Key, Label, Metadata, Recorder};
+use metrics::{Key, Label, Metadata, Recorder};
 
 use super::shared::NodeShared;
 use super::status::{Role, Status};
-use crate::agent::duration_histogram::DurationHistogram;
-use crate::application_code::contain_panic;
-use crate::backend::ConnectionState;
-use crate::ids::ClusterId;
-use crate::time::Instant;
+use crate::base::ids::ClusterId;
+use crate::base::time::Instant;
+use crate::requests::duration_histogram::DurationHistogram;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -131,11 +129,6 @@ const COUNTERS: &[CounterDefinition] = &[
 const METADATA: Metadata<'static> =
     Metadata::new(module_path!(), metrics::Level::INFO, Some(module_path!()));
 
-/// The name of the recorder in the log, if it panics.
-const RECORDER: &str = "the metrics recorder";
-
-const CLIENTS: &str = "quorate_clients";
-const CLIENTS_DESCRIPTION: &str = "clients in this process: connected, reconnecting or refused";
 const UP: &str = "quorate_up";
 const IS_LEADER: &str = "quorate_is_leader";
 const HAS_LEADER: &str = "quorate_has_leader";
@@ -251,40 +244,6 @@ impl<'a> MetricsPublisher<'a> {
 impl Drop for MetricsPublisher<'_> {
     fn drop(&mut self) {
         self.publish();
-    }
-}
-
-/// Counts a client in the gauge of its connection state, until it is dropped.
-#[derive(Default)]
-pub(super) struct ClientGauge {
-    counted_in: Option<Gauge>,
-    next_at: Instant,
-}
-
-impl ClientGauge {
-    /// Moves the client to the gauge of its state, unless the last time was less than a second ago.
-    pub(super) fn publish_if_due(&mut self, now: Instant, state: impl FnOnce() -> ConnectionState) {
-        if now < self.next_at {
-            return;
-        }
-        self.next_at = now.after(INTERVAL);
-        let state = match state() {
-            ConnectionState::Connected => "connected",
-            ConnectionState::Reconnecting { .. } => "reconnecting",
-            ConnectionState::Refused { .. } => "refused",
-        };
-        contain_panic(RECORDER, || {
-            metrics::describe_gauge!(CLIENTS, CLIENTS_DESCRIPTION);
-            let gauge = metrics::gauge!(CLIENTS, "state" => state);
-            gauge.increment(1);
-            self.counted_in.replace(gauge).into_iter().for_each(|last| last.decrement(1));
-        });
-    }
-}
-
-impl Drop for ClientGauge {
-    fn drop(&mut self) {
-        contain_panic(RECORDER, || self.counted_in.iter().for_each(|gauge| gauge.decrement(1)));
     }
 }
 

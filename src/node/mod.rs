@@ -17,21 +17,15 @@ mod backend;
 mod backup;
 mod backup_reader;
 mod blocking_call;
-mod client_thread;
-mod clock;
 mod closing;
 pub(crate) mod driver;
 mod halted;
 mod handle;
-#[cfg(feature = "test-util")]
-mod local_cluster;
-mod local_connector;
 mod local_network;
 mod log_queue;
 #[cfg(feature = "metrics")]
 mod metrics_publisher;
 mod node_ref;
-mod park;
 mod receiver;
 mod shared;
 mod snapshot_pace;
@@ -42,13 +36,8 @@ mod value_readers;
 pub use self::backup::Backup;
 pub use self::backup_reader::BackupReader;
 pub use self::blocking_call::BlockingCall;
-pub use self::client_thread::connect;
-pub(crate) use self::clock::NodeClock;
 pub use self::halted::Halted;
 pub use self::handle::Node;
-#[cfg(feature = "test-util")]
-pub use self::local_cluster::LocalCluster;
-pub use self::local_connector::LocalConnector;
 pub use self::local_network::{LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Outage};
 pub(crate) use self::node_ref::NodeRef;
 pub use self::status::{

@@ -12,14 +12,14 @@ use super::shared::NodeShared;
 use super::snapshot_pace::SnapshotPace;
 use super::status::Status;
 use crate::api::Store;
-use crate::backend::{Backend, LocalData};
+use crate::base::ids::LeaseId;
+use crate::base::sync::MutexGuard;
+use crate::base::sync::atomic::Ordering;
+use crate::base::vfs::{OpenMode, Vfs, VfsFile};
+use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::LeaseId;
-use crate::lifecycle::NodeCore;
+use crate::requests::{Backend, LocalData};
 use crate::storage::UPLOAD_FILE;
-use crate::sync::MutexGuard;
-use crate::sync::atomic::Ordering;
-use crate::vfs::{OpenMode, Vfs, VfsFile};
 
 /// An upload needs this many times its size: for itself, and for the files of the new member.
 const UPLOAD_SPACE_FACTOR: u64 = 3;
@@ -46,7 +46,7 @@ impl NodeRef {
     }
 
     /// Calls `read` under the driver lock, unless the state may be inconsistent after a panic.
-    pub(crate) fn with_state<T>(&self, read: impl FnOnce(&NodeCore) -> T) -> Result<T> {
+    pub(crate) fn with_state<T>(&self, read: impl FnOnce(&Core) -> T) -> Result<T> {
         self.0.with_core(|core| {
             if !self.0.halted.get().is_some_and(|cause| cause.is_io()) {
                 self.0.check_open()?;
@@ -61,19 +61,19 @@ impl NodeRef {
 
     /// Returns the time of the lease clock in milliseconds, as this node estimates it.
     pub(crate) fn lease_clock(&self) -> Result<u64> {
-        self.with_state(NodeCore::estimate_clock)
+        self.with_state(Core::estimate_clock)
     }
 
     /// Returns for how long this node has had neither a leader nor the confirmation of a quorum.
     pub(crate) fn unconfirmed_for(&self) -> Duration {
         let confirmed_at =
-            crate::time::Instant::from_nanos(self.0.current_as_of.load(Ordering::Acquire));
-        let outage = self.0.with_core(NodeCore::outage).map(|(since, _)| since);
+            crate::base::time::Instant::from_nanos(self.0.current_as_of.load(Ordering::Acquire));
+        let outage = self.0.with_core(Core::outage).map(|(since, _)| since);
         self.0.clock.now().since(confirmed_at.max(outage.unwrap_or_default()))
     }
 
     /// Returns the age of the last slow call, and what it has waited for.
-    pub(crate) fn last_slow_call(&self) -> Option<(Duration, crate::agent::StageTimes)> {
+    pub(crate) fn last_slow_call(&self) -> Option<(Duration, crate::requests::StageTimes)> {
         let (at, stages) = self.0.driver.lock().last_slow_call()?;
         Some((self.0.clock.now().since(at), stages))
     }

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::shared::NodeShared;
+use crate::base::format::Format;
+use crate::base::ids::{Incarnation, NodeId};
+use crate::base::sync::atomic::Ordering;
+use crate::cluster::envelope::{Envelope, EnvelopeAddress};
+use crate::cluster::io::Input;
+use crate::cluster::members::{Contact, MemberInput, SearchInput, SearchMessage};
 use crate::error::Result;
-use crate::format::Format;
-use crate::ids::{Incarnation, NodeId};
-use crate::replication::envelope::{Envelope, EnvelopeAddress};
-use crate::replication::io::Input;
-use crate::replication::members::{Contact, MemberInput, SearchInput, SearchMessage};
-use crate::sync::atomic::Ordering;
 use crate::transport::EnvelopeReceiver;
 
 /// The maximum number of characters of a reason from the transport that the node keeps.

@@ -7,33 +7,35 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::application_code::{
+use crate::base::application_code::{
     contain_panic, contain_panics, log_event, panic_text, start_event_delay, stop_event_delay,
 };
-use crate::backend::Limits;
+use crate::base::deferred_tasks::DeferredTasks;
+use crate::base::ids::NodeId;
+use crate::base::random::random_number;
+use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use crate::base::sync::channel::{self, Sender, TrySendError};
+use crate::base::sync::{Mutex, MutexGuard, OnceLock, Parker, Unparker};
+use crate::base::vfs::absolute;
+use crate::base::waker_set::WakerSet;
+use crate::cluster::io::Output;
+use crate::cluster::lifecycle::Core;
+use crate::cluster::members::SecretSeed;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::NodeId;
-use crate::lifecycle::NodeCore;
-use crate::managed_lease::LeaseReleases;
 use crate::mvcc::MvccReader;
+use crate::mvcc::watch::{NotifyBudget, WatchHub};
 use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker_error};
-use crate::replication::io::Output;
-use crate::replication::members::SecretSeed;
+use crate::requests::LeaseReleases;
+use crate::requests::Limits;
 use crate::state_machine::{AttributesVersion, MachineLimits};
 use crate::storage::SnapshotStore;
-use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use crate::sync::channel::{self, Sender, TrySendError};
-use crate::sync::{Mutex, MutexGuard, OnceLock, Parker, Unparker};
 use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, SharedIds, Transport};
-use crate::vfs::absolute;
-use crate::waker_set::WakerSet;
-use crate::watch_hub::{NotifyBudget, WatchHub};
 
-use super::clock::NodeClock;
 use super::log_queue::LogQueue;
-use super::threads::{DeferredTasks, ThreadParts, Threads, read_ahead};
+use super::threads::{ThreadParts, Threads, read_ahead};
 use super::value_readers::ValueReadQueue;
+use crate::base::clock::MonotonicClock;
 
 /// The maximum number of event-loop iterations in one call. The node thread runs the rest.
 const MAX_ITERATIONS: usize = 16;
@@ -66,7 +68,7 @@ pub(super) struct NodeShared {
     /// The name from the configuration.
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
-    pub(super) clock: NodeClock,
+    pub(super) clock: MonotonicClock,
     pub(super) limits: Limits,
     /// The duration after which an unfinished log sync counts as a slow disk.
     pub(super) slow_disk_timeout: Duration,
@@ -100,9 +102,9 @@ pub(super) struct NodeShared {
     pub(super) wake_at: AtomicU64,
     /// When the node thread wakes by itself, in nanoseconds; 0 while it is awake.
     pub(super) parked_until: AtomicU64,
-    /// See [`LocalData::leads_alone`](crate::backend::LocalData::leads_alone).
+    /// See [`LocalData::leads_alone`](crate::requests::LocalData::leads_alone).
     pub(super) leads_alone: AtomicBool,
-    /// See [`NodeCore::is_connected`].
+    /// See [`Core::is_connected`].
     pub(super) is_connected: AtomicBool,
     /// The published state contains all writes acknowledged before this time, in nanoseconds. 0 if
     /// no such time is known.
@@ -162,7 +164,7 @@ impl NodeShared {
             wal_dir: config.wal_dir.as_deref().map(absolute).transpose()?,
             ..config
         };
-        let clock = NodeClock::start();
+        let clock = MonotonicClock::start();
         let open = || {
             driver::open(
                 &config,
@@ -364,7 +366,7 @@ impl NodeShared {
     }
 
     /// Publishes the values that callers read without the driver lock.
-    fn publish(&self, core: &NodeCore) {
+    fn publish(&self, core: &Core) {
         self.leads_alone.store(core.leads_alone(), Ordering::Release);
         self.is_connected.store(core.is_connected(), Ordering::Release);
         self.current_as_of.store(core.current_as_of().nanos(), Ordering::Release);
@@ -376,7 +378,7 @@ impl NodeShared {
     /// Calls `read` with the core, under the driver lock.
     ///
     /// This waits for at most one iteration or GC step, and never for application code.
-    pub(super) fn with_core<T>(&self, read: impl FnOnce(&NodeCore) -> T) -> T {
+    pub(super) fn with_core<T>(&self, read: impl FnOnce(&Core) -> T) -> T {
         read(&self.driver.lock().core)
     }
 
@@ -443,10 +445,4 @@ impl NodeShared {
 /// Converts a panic to the error that halts the node. `operation` names the code that panicked.
 pub(super) fn panic_error(operation: &str, panic: &(dyn std::any::Any + Send)) -> Error {
     Error::new(ErrorKind::Halted, format!("panic in {operation}: {}", panic_text(panic)))
-}
-
-pub(super) fn random_number() -> Result<u64> {
-    getrandom::u64().map_err(|error| {
-        Error::new(ErrorKind::Io, format!("cannot get a random number from the system: {error}"))
-    })
 }

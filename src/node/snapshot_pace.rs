@@ -7,8 +7,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use super::shared::NodeShared;
-use crate::sync::thread;
-use crate::time::Instant;
+use crate::base::sync::thread;
+use crate::base::time::Instant;
 
 /// The pause after a section, as a multiple of the time that the section took.
 const PAUSE_FACTOR: u32 = 6;

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::backend::quota::is_at_quota;
-use crate::format::Format;
-use crate::ids::{ClusterId, Index, NodeId, Revision, Term};
-use crate::lifecycle::CoreStatus;
-use crate::membership::MemberState;
-use crate::replication::consensus::RaftRole;
-use crate::sync::atomic::Ordering;
+use crate::base::format::Format;
+use crate::base::ids::{ClusterId, Index, NodeId, Revision, Term};
+use crate::base::members::MemberState;
+use crate::base::sync::atomic::Ordering;
+use crate::cluster::consensus::RaftRole;
+use crate::cluster::lifecycle::CoreStatus;
+use crate::requests::quota::is_at_quota;
 
 use super::shared::NodeShared;
 

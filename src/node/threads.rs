@@ -7,18 +7,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::entry::Entry;
+use crate::base::entry::Entry;
+use crate::base::sync::Parker;
+use crate::base::sync::atomic::Ordering;
+use crate::base::sync::channel::{self, Receiver, RecvTimeoutError, Sender};
+use crate::base::sync::spawn_scoped;
+use crate::base::sync::thread::{self, JoinHandle};
+use crate::base::time::{Instant, nanos};
+use crate::cluster::io::{EntryBlocks, Input, Output};
 use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::watch::NotifyBudget;
 use crate::node::driver::{Driver, SnapshotWorker};
-use crate::replication::io::{EntryBlocks, Input, Output};
 use crate::storage::{DirLock, ReadLog};
-use crate::sync::atomic::Ordering;
-use crate::sync::channel::{self, Receiver, RecvTimeoutError, Sender};
-use crate::sync::spawn_scoped;
-use crate::sync::thread::{self, JoinHandle};
-use crate::sync::{Mutex, Parker};
-use crate::time::{Instant, nanos};
-use crate::watch_hub::NotifyBudget;
 
 use super::log_queue;
 #[cfg(feature = "metrics")]
@@ -322,56 +322,3 @@ fn next_snapshot_job(
     }
     jobs.recv().ok().flatten()
 }
-
-/// A task that cleans up after an abandoned call, once the response to this call has arrived.
-type DeferredTask = Box<dyn FnOnce() + Send>;
-
-/// The queue of tasks for the node thread. `None` after the node has shut down.
-///
-/// A task may submit requests, and it is created while a thread delivers responses. That thread
-/// does not run the task itself, for two reasons. The task could deliver responses that create
-/// further tasks, so the recursion could be as deep as the number of abandoned calls. In addition,
-/// a caller would have to wait for the cleanup of other callers.
-///
-/// The node thread runs the tasks before it sleeps. Until then, each abandoned call whose response
-/// arrives adds at most one.
-pub(super) struct DeferredTasks(Mutex<Option<Vec<DeferredTask>>>);
-
-impl Default for DeferredTasks {
-    fn default() -> Self {
-        Self(Mutex::new(Some(Vec::new())))
-    }
-}
-
-impl DeferredTasks {
-    /// Queues a task. The caller must then wake the node thread.
-    pub(super) fn push(&self, task: DeferredTask) {
-        let mut tasks = self.0.lock();
-        if let Some(tasks) = &mut *tasks {
-            return tasks.push(task);
-        }
-        // Drop the task without the lock, because it may own the last handle to the node.
-        drop(tasks);
-        drop(task);
-    }
-
-    /// Runs the queued tasks without holding the lock, but not the tasks that they create.
-    pub(super) fn run(&self) {
-        let tasks = self.0.lock().as_mut().map(std::mem::take);
-        tasks.into_iter().flatten().for_each(|task| task());
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().as_ref().is_none_or(Vec::is_empty)
-    }
-
-    /// Drops the queued tasks and all later ones, because they may hold references to the node,
-    /// which owns this queue.
-    pub(super) fn close(&self) {
-        let tasks = self.0.lock().take();
-        drop(tasks);
-    }
-}
-
-#[cfg(test)]
-mod tests;

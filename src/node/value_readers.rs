@@ -5,12 +5,12 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::shared::{NodeShared, panic_error};
+use crate::base::sync::atomic::{AtomicBool, Ordering};
+use crate::base::sync::channel::{self, Receiver, Sender};
+use crate::base::sync::{Unparker, spawn_scoped, thread};
+use crate::cluster::io::ValueRead;
+use crate::cluster::replication::MAX_VALUE_READS;
 use crate::error::Error;
-use crate::replication::MAX_VALUE_READS;
-use crate::replication::io::ValueRead;
-use crate::sync::atomic::{AtomicBool, Ordering};
-use crate::sync::channel::{self, Receiver, Sender};
-use crate::sync::{Unparker, spawn_scoped, thread};
 
 const THREAD_NAME: &str = "quorate-values";
 

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 
 use super::{CommandResponse, Rejection};
-use crate::codec::{ByteReader, ByteWriter, Encode, Malformed};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyRange;
 

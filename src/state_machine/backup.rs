@@ -12,10 +12,10 @@ use super::state_snapshot::encode_head;
 use super::{
     AttributeTable, CommandResponse, Genesis, MachineState, StateMachine, check_attribute_changes,
 };
-use crate::entry::SnapshotMetadata;
+use crate::base::entry::SnapshotMetadata;
+use crate::base::format::Format;
+use crate::base::ids::{COUNTER_LIMIT, Index, LeaseId, Revision, Term};
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::Format;
-use crate::ids::{COUNTER_LIMIT, Index, LeaseId, Revision, Term};
 use crate::mvcc::{KeyRange, KeyValue, Record, RecordFields, RecordPages};
 
 /// The limit of the counters in a written backup. It leaves a new cluster room to advance them.
@@ -195,7 +195,7 @@ pub struct BackupVersion {
     pub lease: LeaseId,
 }
 
-crate::codec::impl_encode!(struct BackupVersion {
+crate::base::codec::impl_encode!(struct BackupVersion {
     key, value, create_revision, mod_revision, sub_revision, version, lease
 });
 

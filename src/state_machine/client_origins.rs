@@ -22,9 +22,9 @@ use bytes::Bytes;
 use super::command_response::{CommandResponse, Rejection};
 use super::dedup::{Execution, ResponseSlots};
 use super::restriction::ClientStamp;
-use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
-use crate::ids::Index;
-use crate::membership::MAX_NAME_BYTES;
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::ids::Index;
+use crate::base::members::MAX_NAME_BYTES;
 
 /// The maximum number of origins. With full windows, they take about 25 MiB.
 pub const MAX_ORIGINS: usize = 4096;

@@ -15,8 +15,8 @@
 //! entries of earlier terms. Until its first tick, the clock is not
 //! [current](LeaseClock::is_current).
 
-use crate::codec::impl_encode;
-use crate::ids::Term;
+use crate::base::codec::impl_encode;
+use crate::base::ids::Term;
 
 /// The value at which the clock stops: about 146 million years. Adding a span cannot overflow.
 pub(super) const MAX_CLOCK_MS: u64 = 1 << 62;

@@ -19,17 +19,17 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::attributes::{AttributeChanges, check_attribute_changes};
 use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
-use super::member::{Announcement, MemberChange, MemberRejection};
+use super::members::{Announcement, MemberChange, MemberRejection};
 use super::processes::LeaseProcess;
 use super::queue::{ClaimCommand, JobCommand};
 use super::restriction::Restriction;
 use super::txn::{
     DeleteCommand, ExtendedPutCommand, MAX_DEPTH, MAX_ITEMS, OpCommand, PutCommand, TxnCommand,
 };
-use crate::codec::{ByteReader, Encode, Malformed, decode_all, impl_encode};
+use crate::base::codec::{ByteReader, Encode, Malformed, decode_all, impl_encode};
+use crate::base::format::{Format, FormatRange};
+use crate::base::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
 use crate::error::{Error, Result};
-use crate::format::{Format, FormatRange};
-use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
 
 /// The length of the header in front of the encoded command.
 pub const COMMAND_HEADER_BYTES: usize = 41;
@@ -467,7 +467,7 @@ pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
 /// Writes the header into the space that [`Command::encode`] reserved, or replaces it.
 pub fn set_header(payload: &mut BytesMut, format: Format, origin: &Origin) {
     #[cfg(any(test, feature = "internals"))]
-    crate::format::trial::convert_command(payload, COMMAND_HEADER_BYTES, format);
+    crate::base::format::trial::convert_command(payload, COMMAND_HEADER_BYTES, format);
     let mut header = &mut payload[..COMMAND_HEADER_BYTES];
     header.put_u8(format.get());
     header.put_u64_le(origin.node.get());
@@ -501,7 +501,7 @@ pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction),
     }
     let body = reader.into_rest();
     #[cfg(any(test, feature = "internals"))]
-    let body = crate::format::trial::command_body(body, format)?;
+    let body = crate::base::format::trial::command_body(body, format)?;
     // A member can append a restriction of any size, and all members must decode it.
     let (command, restriction) = decode_body(body, usize::MAX)?;
     Ok((origin, command, restriction))

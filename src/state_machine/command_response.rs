@@ -5,12 +5,12 @@ use super::client_origins::CLIENT_WINDOW;
 use super::dedup::MAX_WINDOW;
 use super::lease::LeaseTerms;
 use super::lease::MAX_OWNER_BYTES;
-use super::member::MemberRejection;
+use super::members::MemberRejection;
 use super::queue::{ClaimedJob, JobOutcome};
 use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
-use crate::codec::impl_encode;
+use crate::base::codec::impl_encode;
+use crate::base::ids::{Incarnation, Index, LeaseId, NodeId, Revision};
 use crate::error::{Error, ErrorKind};
-use crate::ids::{Incarnation, Index, LeaseId, NodeId, Revision};
 use crate::mvcc::KeyValue;
 
 /// The result of applying an entry.

@@ -36,9 +36,9 @@ use super::command::Origin;
 use super::command_response::{CommandResponse, Rejection};
 use super::queue::JobOutcome;
 use super::txn::TxnCommandResponse;
-use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
-use crate::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
-use crate::vec_map::VecMap;
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
+use crate::base::vec_map::VecMap;
 
 /// The maximum number of sequences in a window, which begins at the watermark.
 ///

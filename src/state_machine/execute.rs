@@ -11,9 +11,9 @@ use super::{
     AppliedEntry, Command, CommandResponse, LeaseProcess, MachineState, Origin, Rejection,
     Restriction, StateMachine,
 };
-use crate::entry::Entry;
+use crate::base::entry::Entry;
+use crate::base::ids::{Index, LeaseId, Revision};
 use crate::error::{ErrorKind, Result};
-use crate::ids::{Index, LeaseId, Revision};
 
 /// A log entry with a command, and what it contains besides the command.
 pub(super) struct ProposalEntry<'a> {

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 
 use super::StateMachine;
-use crate::codec::{Encode, checksum};
+use crate::base::codec::{Encode, checksum};
 
 impl StateMachine {
     /// Returns a hash of the state without its history, equal on members at the same log entry.
@@ -26,7 +26,7 @@ impl StateMachine {
     /// Puts a key without a log entry, so that this state differs from that of the other members.
     #[cfg(any(test, feature = "internals"))]
     pub fn corrupt(&mut self, key: &[u8], value: &[u8]) {
-        self.mvcc.begin().put(key, value, crate::ids::LeaseId::new(0));
+        self.mvcc.begin().put(key, value, crate::base::ids::LeaseId::new(0));
         self.mvcc.publish();
     }
 }
@@ -36,7 +36,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::ids::{Index, LeaseId, Revision, Term};
+    use crate::base::ids::{Index, LeaseId, Revision, Term};
     use crate::state_machine::Genesis;
 
     fn fingerprint_after(value: &[u8], change: fn(&mut StateMachine)) -> u64 {

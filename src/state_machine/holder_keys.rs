@@ -9,7 +9,7 @@ use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
     TxnCommand,
 };
-use crate::ids::LeaseId;
+use crate::base::ids::LeaseId;
 
 /// The largest key and value of an entry that may use the reserves.
 const MAX_HOLDER_BYTES: usize = 4 << 10;

@@ -65,8 +65,8 @@ use bytes::Bytes;
 use super::clock::{LeaseClock, MAX_CLOCK_MS};
 use super::command_response::Rejection;
 use super::processes::ProcessTable;
-use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
-use crate::ids::{Index, LeaseId, Term};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::ids::{Index, LeaseId, Term};
 use crate::mvcc::{KeyValue, RangeSet, STEP_KEYS};
 
 /// The maximum TTL of a lease, in milliseconds: 9,000,000,000 seconds.

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{KEYS_PER_CHANGE, StateMachine};
+use crate::base::ids::LeaseId;
 use crate::error::Result;
-use crate::ids::LeaseId;
 use crate::mvcc::{KeyValue, RevisionPin};
 
 /// The keys of a lease at one revision.

@@ -62,7 +62,7 @@
 //!
 //! # Limitations
 //!
-//! The quota is not replicated; `backend/quota.rs` explains why.
+//! The quota is not replicated; `requests/quota.rs` explains why.
 
 mod attributes;
 mod backup;
@@ -77,7 +77,7 @@ mod fingerprint;
 mod holder_keys;
 pub mod lease;
 mod lease_keys;
-mod member;
+mod members;
 mod needed_values;
 mod processes;
 pub mod queue;
@@ -112,7 +112,7 @@ pub use cost::{STEP_COST, write_cost};
 pub use dedup::MAX_WINDOW;
 pub use holder_keys::is_entry_name;
 pub use lease_keys::LeaseKeys;
-pub use member::{
+pub use members::{
     Announcement, Candidacy, InviteCommand, Member, MemberChange, MemberRejection, Membership,
     PendingChange, check_joining,
 };
@@ -122,11 +122,11 @@ pub use restriction::{ClientStamp, KeyIdentity, Restriction};
 pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
 
-use crate::codec::impl_encode;
-use crate::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};
+use crate::base::codec::impl_encode;
+use crate::base::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};
+use crate::base::format::{Format, FormatRange};
+use crate::base::ids::{BootId, ClusterId, Index, NodeId, Term};
 use crate::error::{Error, Result};
-use crate::format::{Format, FormatRange};
-use crate::ids::{BootId, ClusterId, Index, NodeId, Term};
 use crate::mvcc::{GcLimits, KeyValue, Mvcc, MvccReader, ValueFiles};
 use client_origins::ClientOrigins;
 use dedup::DedupWindows;
@@ -152,7 +152,7 @@ pub struct Genesis {
     /// Index 1, term 1, and a configuration that contains exactly `members`.
     pub metadata: SnapshotMetadata,
     pub target_voters: usize,
-    /// The first [secret](crate::membership::ClusterView::secrets).
+    /// The first [secret](crate::base::members::ClusterView::secrets).
     pub secret: u64,
 }
 

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use super::txn::{OpCommandResponse, StubValues, TxnCommandResponse};
 use super::unfinished::{KEYS_PER_CHANGE, LargeCommand};
 use super::{Command, CommandResponse, StateMachine, decode_command};
-use crate::entry::Entry;
+use crate::base::entry::Entry;
 use crate::error::{Error, Result};
 use crate::mvcc::{GcLimits, KeyRange, KeyValue, KeyValues, Mvcc, STEP_KEYS, VALUE_BATCH_BYTES};
 

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
-use crate::ids::{BootId, LeaseId, NodeId};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::ids::{BootId, LeaseId, NodeId};
 
 /// The process to which a lease is tied.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -169,7 +169,7 @@ impl Encode for ProcessTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::decode_all;
+    use crate::base::codec::decode_all;
 
     const LEASE: LeaseId = LeaseId::new(7);
 

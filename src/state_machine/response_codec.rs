@@ -4,7 +4,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::command_response::{CommandResponse, Rejection};
 use super::txn::{OpCommandResponse, TxnCommandResponse};
-use crate::codec::{ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed};
 use crate::mvcc::KeyValue;
 
 /// An upper bound for the tag, the numbers and the lengths of one response.
@@ -210,8 +210,8 @@ impl Encode for OpCommandResponse {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::codec::decode_all;
-    use crate::ids::Revision;
+    use crate::base::codec::decode_all;
+    use crate::base::ids::Revision;
     use crate::state_machine::txn::MAX_DEPTH;
 
     fn round_trip(response: &CommandResponse) -> Result<CommandResponse, Malformed> {

@@ -21,8 +21,8 @@ use super::command::Command;
 use super::command_response::Rejection;
 use super::lease::Lease;
 use super::unfinished::LOOKUP_COST;
-use crate::codec::{Encode, impl_encode};
-use crate::ids::{Index, LeaseId, Revision};
+use crate::base::codec::{Encode, impl_encode};
+use crate::base::ids::{Index, LeaseId, Revision};
 use crate::mvcc::{KeyValue, MvccView, RangeSet};
 
 /// The conditions under which a command is applied. The default has none.

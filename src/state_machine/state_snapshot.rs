@@ -28,11 +28,11 @@ use super::client_origins::ClientOrigins;
 use super::lease::LeaseTable;
 use super::queue::{JobIndex, JobKey, JobPart};
 use super::{BackupHead, CommandProgress, DedupWindows, MachineState, Membership, StateMachine};
-use crate::codec::{self, ByteReader, Encode, Malformed, decode_all};
-use crate::entry::{Section, SnapshotMetadata};
+use crate::base::codec::{self, ByteReader, Encode, Malformed, decode_all};
+use crate::base::entry::{Section, SnapshotMetadata};
+use crate::base::format::Format;
+use crate::base::ids::{COUNTER_LIMIT, ClusterId, Revision};
 use crate::error::{Error, Result};
-use crate::format::Format;
-use crate::ids::{COUNTER_LIMIT, ClusterId, Revision};
 use crate::mvcc::{Mvcc, PinnedHistory, Record, RecordPages};
 
 /// The maximum length of a section.
@@ -218,7 +218,7 @@ pub(super) fn encode_head(
 /// Returns the head that has these fields after its format.
 fn seal_head(format: Format, fields: &[u8]) -> Bytes {
     #[cfg(any(test, feature = "internals"))]
-    let fields = &*crate::format::trial::convert_head(Bytes::copy_from_slice(fields), format);
+    let fields = &*crate::base::format::trial::convert_head(Bytes::copy_from_slice(fields), format);
     [&[format.get()], fields].concat().into()
 }
 
@@ -332,7 +332,7 @@ fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
     let format = Format::readable(number.into(), "the state snapshot")?;
     let fields = reader.into_rest();
     #[cfg(any(test, feature = "internals"))]
-    let fields = crate::format::trial::convert_head(fields, format);
+    let fields = crate::base::format::trial::convert_head(fields, format);
     let mut reader = ByteReader::new(fields);
     let (state, (revision, compacted)) =
         Encode::decode_from(&mut reader, "head").map_err(malformed)?;

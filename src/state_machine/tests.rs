@@ -18,11 +18,11 @@ use super::txn::{
     TxnCommand,
 };
 use super::*;
-use crate::format::{Format, FormatRange};
-use crate::ids::{Incarnation, Index, LeaseId, Revision};
+use crate::base::format::{Format, FormatRange};
+use crate::base::ids::{Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::KeyRange;
 use crate::mvcc::tests::fixtures::assert_fixture;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 /// Returns the initial state of a cluster with members 1, 2 and 3.
 pub(super) fn genesis() -> Genesis {
@@ -149,7 +149,7 @@ fn proposals() -> impl Strategy<Value = Vec<Proposal>> {
         let propose = |(node, command, reboot, gap, behind): (u64, _, u64, u64, u64)| {
             let (boot, sequence, watermark) = &mut last[usize::try_from(node).unwrap() - 1];
             if reboot == 0 {
-                *boot = *boot + 1;
+                *boot += 1;
                 *sequence = 0;
                 *watermark = 1;
             }

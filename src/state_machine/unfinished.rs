@@ -38,9 +38,9 @@ use super::needed_values::{provide, read_whole};
 use super::queue::{JobContext, JobStep};
 use super::txn::{DeleteCommand, DeleteProgress, OpCommandResponse, StubValues, TxnRun};
 use super::{AttributeTable, StateMachine};
-use crate::codec::impl_encode;
+use crate::base::codec::impl_encode;
+use crate::base::ids::{Index, LeaseId, Revision};
 use crate::error::{Error, Result};
-use crate::ids::{Index, LeaseId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, RangeScan, ReadInSteps, WriteTxn};
 
 /// The maximum number of changes that one entry makes to the store.

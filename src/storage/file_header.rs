@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 
 use super::sector::{self, SECTOR_BYTES, SectorOwner, SectorStatus};
 use super::{corrupt_error, io_context};
-use crate::codec::ByteReader;
+use crate::base::codec::ByteReader;
+use crate::base::format::Format;
+use crate::base::vfs::VfsFile;
 use crate::error::Result;
-use crate::format::Format;
-use crate::vfs::VfsFile;
 
 pub(super) type Magic = [u8; 8];
 

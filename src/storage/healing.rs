@@ -16,9 +16,9 @@ use std::path::Path;
 
 use super::identity::{self, IDENTITY_FILE};
 use super::{LockedDirs, io_context, is_data_file, list};
+use crate::base::ids::{ClusterId, NodeId};
+use crate::base::vfs::OpenMode;
 use crate::error::Result;
-use crate::ids::{ClusterId, NodeId};
-use crate::vfs::OpenMode;
 
 const OUTDATED_PREFIX: &str = "outdated-";
 const DIVERGED_PREFIX: &str = "diverged-";

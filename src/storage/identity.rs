@@ -18,12 +18,12 @@ use bytes::BufMut;
 use super::file_header::{self, Magic};
 use super::sector::{self, SECTOR_BYTES, SectorOwner};
 use super::{corrupt_error, io_context, io_error};
-use crate::codec::{ByteReader, Malformed, checksum, put_len};
+use crate::base::codec::{ByteReader, Malformed, checksum, put_len};
+use crate::base::format::Format;
+use crate::base::ids::{ClusterId, Incarnation, NodeId};
+use crate::base::members::MAX_NAME_BYTES;
+use crate::base::vfs::{OpenMode, Vfs};
 use crate::error::Result;
-use crate::format::Format;
-use crate::ids::{ClusterId, Incarnation, NodeId};
-use crate::membership::MAX_NAME_BYTES;
-use crate::vfs::{OpenMode, Vfs};
 
 pub(super) const IDENTITY_FILE: &str = "identity";
 pub(super) const IDENTITY_TMP: &str = "identity.tmp";

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
+use crate::base::vfs::{Vfs, VfsLock};
 use crate::error::{Error, ErrorKind, Result};
-use crate::vfs::{Vfs, VfsLock};
 
 /// The name of the lock file. The file stays after the lock is released.
 pub(super) const LOCK_FILE: &str = "lock";

@@ -46,8 +46,8 @@
 //!
 //! # Scope
 //!
-//! This module starts no threads, and reads neither clocks nor random numbers. Only `vfs/disk.rs`
-//! uses `std::fs`.
+//! This module starts no threads, and reads neither clocks nor random numbers. Only
+//! `base/vfs/disk.rs` uses `std::fs`.
 
 mod file_header;
 mod healing;
@@ -70,10 +70,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::entry::{Entry, HardState, LogPosition, Section, SnapshotMetadata};
+use crate::base::entry::{Entry, HardState, LogPosition, Section, SnapshotMetadata};
+use crate::base::ids::{ClusterId, Incarnation, Index, NodeId};
+use crate::base::vfs::Vfs;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, Incarnation, Index, NodeId};
-use crate::vfs::Vfs;
 pub use file_header::DirFormat;
 pub use history::{CatchUp, HistoryStore, RecordList, encode_records, skip_lists};
 pub use identity::{Identity, IdentityFile};

@@ -1,7 +1,7 @@
 //! How the recovered state leaves the storage while it is being opened.
 
 use super::{SnapshotHeader, SnapshotReader};
-use crate::entry::Entry;
+use crate::base::entry::Entry;
 use crate::error::Result;
 
 /// Receives the state of a member while [`open`](super::open) reads it from the disk.

@@ -28,7 +28,7 @@
 //! loses the synced end in it. Each batch therefore writes an empty sector after its last one,
 //! which repeats the synced end.
 
-use crate::codec::checksum;
+use crate::base::codec::checksum;
 
 pub const SECTOR_BYTES: usize = 512;
 /// The number of content bytes in a sector. A multiple of 8, so that records stay aligned.

@@ -2,9 +2,9 @@
 
 use bytes::{BufMut, BytesMut};
 
-use crate::codec::{ByteReader, Malformed, put_conf, read_conf};
-use crate::entry::SnapshotMetadata;
-use crate::ids::{Index, Term};
+use crate::base::codec::{ByteReader, Malformed, put_conf, read_conf};
+use crate::base::entry::SnapshotMetadata;
+use crate::base::ids::{Index, Term};
 
 /// Writes the index, the term and the configuration.
 pub(super) fn put_metadata(out: &mut BytesMut, metadata: &SnapshotMetadata) {

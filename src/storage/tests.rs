@@ -8,12 +8,12 @@ use bytes::Bytes;
 
 use super::open_with_entries as open;
 use super::*;
-use crate::entry::{ConfState, EntryKind, Section};
-use crate::format::Format;
-use crate::ids::{Revision, Term};
+use crate::base::entry::{ConfState, EntryKind, Section};
+use crate::base::format::Format;
+use crate::base::ids::{Revision, Term};
+use crate::base::vfs::Disk;
 use crate::mvcc::tests::fixtures::assert_fixture;
-use crate::simulated_disk::disk::MemoryDisk;
-use crate::vfs::Disk;
+use crate::testing::simulated_disk::MemoryDisk;
 
 pub(super) fn options(data_dir: &Path) -> StorageOptions {
     StorageOptions {
@@ -195,7 +195,7 @@ fn a_newer_format_is_refused_as_such() {
         let edited = memory.edit(&path, |bytes| {
             bytes[8..12].copy_from_slice(&99_u32.to_le_bytes());
             if path.extension().is_some_and(|kind| kind == "snapshot") {
-                let crc = crate::codec::checksum(0, &bytes[..20]);
+                let crc = crate::base::codec::checksum(0, &bytes[..20]);
                 bytes[20..24].copy_from_slice(&crc.to_le_bytes());
             } else {
                 let content = &bytes[..sector::CONTENT_BYTES];

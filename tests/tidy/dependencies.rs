@@ -4,94 +4,44 @@ use super::paths::{module_of, used_paths};
 use super::source::{SourceTree, line_of, occurrences};
 use super::{assert_error, assert_no_errors};
 
-/// The modules, each with the other modules that it may use. Unit tests may use all modules.
+/// The modules, lowest layer first, each with the other modules that it may use.
 ///
-/// A module that is not listed belongs to the folder that contains it.
+/// A module that is not listed belongs to the folder that contains it. Unit tests may use all
+/// modules.
 const MODULES: &[(&str, &[&str])] = &[
-    // the modules in `BASE`
     ("base", &[]),
     ("mvcc", &["base"]),
-    ("state_machine", &["base", "mvcc"]),
-    ("watch_hub", &["base", "mvcc"]),
-    ("managed_lease", &["base", "mvcc", "state_machine"]),
-    // requests and responses contain types of the core, and reads use an `MvccReader`
-    ("backend", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease"]),
-    ("agent", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend"]),
-    ("autopilot", &["base", "state_machine"]),
-    (
-        "replication",
-        &[
-            "base",
-            "autopilot",
-            "mvcc",
-            "state_machine",
-            "watch_hub",
-            "managed_lease",
-            "backend",
-            "agent",
-        ],
-    ),
-    (
-        "lifecycle",
-        &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "agent", "replication"],
-    ),
-    // history files contain records
+    // History files contain records.
     ("storage", &["base", "mvcc"]),
-    // the public API uses only the interface to a backend, so it works on nodes and clients
-    ("api", &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend"]),
+    ("state_machine", &["base", "mvcc"]),
+    ("requests", &["base", "mvcc", "state_machine"]),
+    ("cluster", &["base", "mvcc", "state_machine", "requests"]),
+    // Only `lifecycle` builds and drops a replica, so the rest of `cluster` does not know it.
+    ("cluster/lifecycle", &["base", "mvcc", "state_machine", "requests", "cluster"]),
+    // The public API uses only the interface to a backend, so it works on nodes and clients.
+    ("api", &["base", "mvcc", "state_machine", "requests"]),
     ("coordination", &["base", "api", "coordination/queue"]),
-    // the only recipe with commands of its own
-    ("coordination/queue", &["base", "state_machine", "backend", "api", "coordination"]),
-    // includes `api`, because a member serves a client with ordinary calls
-    (
-        "remote",
-        &["base", "mvcc", "state_machine", "watch_hub", "managed_lease", "backend", "agent", "api"],
-    ),
+    // The queue is the only recipe with commands of its own.
+    ("coordination/queue", &["base", "state_machine", "requests", "api", "coordination"]),
+    // A member serves a client with ordinary calls of the API.
+    ("client", &["base", "mvcc", "state_machine", "requests", "api"]),
     (
         "node/driver",
-        &[
-            "base",
-            "mvcc",
-            "state_machine",
-            "managed_lease",
-            "backend",
-            "agent",
-            "replication",
-            "lifecycle",
-            "storage",
-        ],
+        &["base", "mvcc", "storage", "state_machine", "requests", "cluster", "cluster/lifecycle"],
     ),
-    // includes `api`, because a node creates handles and starts their calls
     (
         "node",
         &[
             "base",
             "mvcc",
-            "state_machine",
-            "watch_hub",
-            "managed_lease",
-            "backend",
-            "agent",
-            "replication",
-            "lifecycle",
             "storage",
+            "state_machine",
+            "requests",
+            "cluster",
+            "cluster/lifecycle",
             "api",
-            "remote",
+            "client",
             "node/driver",
-        ],
-    ),
-    // reads the files of a stopped member with the code that a node uses
-    (
-        "inspect",
-        &[
-            "base",
-            "mvcc",
-            "state_machine",
-            "replication",
-            "storage",
-            "coordination",
-            "node/driver",
-            "node",
         ],
     ),
     (
@@ -99,37 +49,22 @@ const MODULES: &[(&str, &[&str])] = &[
         &[
             "base",
             "mvcc",
+            "storage",
             "state_machine",
-            "backend",
-            "agent",
+            "requests",
+            "cluster",
             "api",
             "coordination",
-            "remote",
+            "client",
+            "node/driver",
             "node",
-            "inspect",
         ],
     ),
+    ("testing", &["base", "api", "client", "node"]),
 ];
 
-/// The modules that form `base`.
-const BASE: &[&str] = &[
-    "application_code",
-    "error",
-    "format",
-    "guides",
-    "ids",
-    "time",
-    "config",
-    "codec",
-    "entry",
-    "membership",
-    "sync",
-    "transport",
-    "vfs",
-    "send_window",
-    "vec_map",
-    "waker_set",
-];
+/// The plain types at the top of `src/`. They count as a part of `base`.
+const PLAIN_TYPES: &[&str] = &["config", "error", "guides", "transport"];
 
 /// The programs that embed the library. As hosts, they may use files, sockets and a runtime.
 const HOST_PROGRAMS: [&str; 2] = ["crates/quorate-cli/", "crates/quorate-etcd/"];
@@ -138,22 +73,22 @@ const HOST_PROGRAMS: [&str; 2] = ["crates/quorate-cli/", "crates/quorate-etcd/"]
 const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     (
         &["raft::", "raft_proto", "eraftpb"],
-        &["src/replication/consensus/"],
+        &["src/cluster/consensus/"],
         "only the consensus module may depend on the raft crate, so that it can be replaced",
     ),
     (
         &["std::fs"],
-        &["src/vfs/disk.rs", "crates/quorate-tcp/src/tls/files.rs"],
+        &["src/base/vfs/disk.rs", "crates/quorate-tcp/src/tls/files.rs"],
         "use Vfs for file access, so that tests can inject faults",
     ),
     (
         &["memmap2::", "unsafe"],
-        &["src/vfs/mapped.rs"],
+        &["src/base/vfs/mapped.rs"],
         "one small file has all unsafe code, with the argument for its safety",
     ),
     (
         &["sha1_smol::"],
-        &["src/replication/members/probe.rs"],
+        &["src/cluster/members/probe.rs"],
         "only to derive numbers from a secret; use CRCs as checksums",
     ),
     (
@@ -161,7 +96,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         &[
             "src/mvcc/record/stub.rs",
             "src/storage/snapshot/file.rs",
-            "src/replication/peers.rs",
+            "src/cluster/replication/peers.rs",
             "src/coordination/shards/mod.rs",
             "src/state_machine/queue/record.rs",
         ],
@@ -182,7 +117,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         // The simulator does not use the real time: it only converts simulated times.
         // The transport times connections and its log with tokio's clock, which tests can pause.
         &[
-            "src/node/clock.rs",
+            "src/base/clock.rs",
             "crates/quorate-sim/src/local_clock.rs",
             "crates/quorate-tcp/src/frames.rs",
             "crates/quorate-tcp/src/http/mod.rs",
@@ -193,8 +128,16 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["std::thread", "sync::thread", "thread::spawn", "thread::Builder"],
-        &["src/node/", "src/api/call.rs", "src/sync/mod.rs"],
-        "only a node starts threads, and only blocking calls park them",
+        &[
+            "src/node/",
+            "src/client/thread.rs",
+            "src/client/local_connector.rs",
+            "src/testing/local_cluster.rs",
+            "src/api/call.rs",
+            "src/base/park.rs",
+            "src/base/sync/mod.rs",
+        ],
+        "only a node or a client starts threads, and only blocking calls park them",
     ),
     (
         &[
@@ -205,26 +148,28 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "use oneshot",
         ],
         &[
-            "src/sync/mod.rs",
+            "src/base/sync/mod.rs",
             // In the following modules, no thread blocks while it holds a lock.
-            "src/agent/",
-            "src/managed_lease/",
+            "src/requests/",
             "src/mvcc/",
-            "src/replication/",
+            "src/cluster/",
             "src/state_machine/",
-            "src/watch_hub/",
             "src/storage/",
             "crates/quorate-sim/src/",
             "src/node/local_network.rs",
             "src/node/local_network/",
             "crates/quorate-tcp/src/",
         ],
-        "use src/sync/mod.rs for synchronization, so that tests can control the schedule",
+        "use src/base/sync/mod.rs for synchronization, so that tests can control the schedule",
     ),
     (
         &["metrics::"],
-        &["src/node/metrics_publisher.rs", "crates/quorate-tcp/src/metrics_publisher.rs"],
-        "one module owns the names of all metrics",
+        &[
+            "src/node/metrics_publisher.rs",
+            "src/client/metrics_publisher.rs",
+            "crates/quorate-tcp/src/metrics_publisher.rs",
+        ],
+        "each component has one file with the names of its metrics",
     ),
     (
         &["std::net", "tokio"],
@@ -235,12 +180,25 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         &["is_client()", "local()"],
         &[
             "src/api/direct_reads.rs",
-            "src/backend/",
-            "src/remote/server/link.rs",
-            "src/remote/server/relay.rs",
+            "src/requests/backend.rs",
+            "src/client/server/link.rs",
+            "src/client/server/relay.rs",
             "crates/quorate-sim/src/",
         ],
         "only direct reads distinguish a node from a client; use a Lookup or a method of Backend",
+    ),
+    (
+        &["MonotonicClock", "random_number"],
+        &[
+            "src/base/clock.rs",
+            "src/base/park.rs",
+            "src/base/random.rs",
+            "src/client/thread.rs",
+            "src/node/",
+            "src/admin/live/",
+            "src/testing/local_cluster.rs",
+        ],
+        "pass the time or a seed as a parameter, so that the simulator can control it",
     ),
     (&["std::env"], &[], "the library must not depend on the host process"),
     (
@@ -250,31 +208,21 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         "the library must not depend on the host process",
     ),
     (&["fastrand::"], &[], "a simulation uses only the random numbers of its seed: use SimRng"),
-    (
-        &["rand::", "RandomState"],
-        &["src/replication/consensus/"],
-        "a run must depend only on its seed",
-    ),
+    (&["rand::", "RandomState"], &["src/cluster/consensus/"], "a run must depend only on its seed"),
 ];
 
 /// The modules that decide what to do, and perform no I/O.
-const CORE: &[&str] = &[
-    "src/agent/",
-    "src/autopilot/",
-    "src/lifecycle/",
-    "src/managed_lease/",
-    "src/mvcc/",
-    "src/replication/",
-    "src/state_machine/",
-    "src/watch_hub/",
-];
+const CORE: &[&str] = &["src/requests/", "src/mvcc/", "src/cluster/", "src/state_machine/"];
+
+/// The interface to the threads of callers. It decides nothing, and names the system's time type.
+const BACKEND_INTERFACE: &str = "src/requests/backend.rs";
 
 /// Items that the core must not use, with the reason or the alternative.
 const FORBIDDEN_IN_CORE: &[(&str, &str)] = &[
     ("HashMap", "its order is random; use a BTreeMap"),
     ("HashSet", "its order is random; use a BTreeSet"),
     ("std::io", "only the storage module does I/O"),
-    ("std::time::Instant", "use crate::time::Instant, and pass the time as a parameter"),
+    ("std::time::Instant", "use crate::base::time::Instant, and pass the time as a parameter"),
     ("getrandom", "pass a seed as a parameter"),
     ("rand", "pass a seed as a parameter"),
     ("Condvar", "the core must not block"),
@@ -287,7 +235,7 @@ const FORBIDDEN_IN_CORE: &[(&str, &str)] = &[
 fn module_group(path: &[String]) -> Option<&'static str> {
     let path = format!("{}/", path.join("/"));
     let contains = |name: &&str| path.starts_with(&format!("{name}/"));
-    if BASE.iter().any(contains) {
+    if PLAIN_TYPES.iter().any(contains) {
         return Some("base");
     }
     MODULES.iter().map(|(name, _)| *name).filter(contains).max_by_key(|name| name.len())
@@ -336,7 +284,9 @@ fn check_dependencies(tree: &SourceTree) -> Vec<String> {
 
 fn check_restricted_items(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
-    for file in tree.rust().filter(|file| !HOST_PROGRAMS.iter().any(|it| file.path.starts_with(it)))
+    for file in tree
+        .rust()
+        .filter(|file| !HOST_PROGRAMS.iter().any(|program| file.path.starts_with(program)))
     {
         for (words, homes, why) in RESTRICTED_ITEMS {
             if homes.iter().any(|home| file.path.starts_with(home)) {
@@ -349,9 +299,11 @@ fn check_restricted_items(tree: &SourceTree) -> Vec<String> {
                 }));
             }
         }
-        for (word, instead) in
-            FORBIDDEN_IN_CORE.iter().filter(|_| CORE.iter().any(|core| file.path.starts_with(core)))
-        {
+        let is_core = CORE.iter().any(|core| file.path.starts_with(core));
+        if !is_core || file.path == BACKEND_INTERFACE {
+            continue;
+        }
+        for (word, instead) in FORBIDDEN_IN_CORE {
             errors.extend(occurrences(&file.shipped, word).map(|at| {
                 let line = line_of(&file.shipped, at);
                 format!("{}:{line}: {word} is not allowed in the core: {instead}", file.path)
@@ -378,20 +330,23 @@ fn a_forbidden_dependency_is_detected() {
         check_dependencies(&SourceTree::of(&[root, (path, text)]))
     };
     assert_error(&bad("src/mvcc/mod.rs", "use crate::state_machine::Machine;\n"), "mod.rs:1");
-    assert_error(&bad("src/mvcc/a.rs", "\nfn f() { super::super::replication::g() }"), "a.rs:2");
-    assert_error(&bad("src/ids.rs", "use crate::{error::Error, storage::Wal};"), "storage::Wal");
+    assert_error(&bad("src/mvcc/a.rs", "\nfn f() { super::super::cluster::g() }"), "a.rs:2");
+    assert_error(
+        &bad("src/base/ids.rs", "use crate::{error::Error, storage::Wal};"),
+        "storage::Wal",
+    );
     assert_error(&bad("src/api/kv.rs", "use crate::Node;"), "node, which api must not");
     assert_error(&bad("src/api/kv.rs", "use crate::coordination::Lock;"), "which api must not");
-    for module in ["backend", "managed_lease", "mvcc", "state_machine"] {
+    for module in ["requests", "cluster", "mvcc", "state_machine"] {
         let text = format!("use crate::{module}::Item;");
         assert_error(&bad("src/coordination/mod.rs", &text), "which coordination must not");
     }
     assert_error(&bad("src/elsewhere.rs", "fn f() {}"), "add its module");
     assert_no_errors(&bad(
-        "src/ids.rs",
+        "src/base/ids.rs",
         "// crate::storage\n#[cfg(test)]\nmod t { use crate::storage; }",
     ));
-    assert_no_errors(&bad("src/node/mod.rs", "use crate::{replication::Replica, Inbox};"));
+    assert_no_errors(&bad("src/node/mod.rs", "use crate::{cluster::Replica, Inbox};"));
 }
 
 #[test]
@@ -399,7 +354,7 @@ fn a_restricted_item_is_detected() {
     let bad = |path: &str, text: &str| check_restricted_items(&SourceTree::of(&[(path, text)]));
     for (words, homes, _) in RESTRICTED_ITEMS {
         for word in *words {
-            assert_error(&bad("src/ids.rs", &format!("fn f() {{ {word} }}")), word);
+            assert_error(&bad("src/base/ids.rs", &format!("fn f() {{ {word} }}")), word);
             for home in *homes {
                 let home = if home.ends_with('/') { format!("{home}a.rs") } else { (*home).into() };
                 let core = FORBIDDEN_IN_CORE.iter().any(|(banned, _)| word.contains(banned));
@@ -412,5 +367,5 @@ fn a_restricted_item_is_detected() {
     for (word, _) in FORBIDDEN_IN_CORE {
         assert_error(&bad("src/mvcc/mod.rs", &format!("use x::{{{word}}};")), word);
     }
-    assert_no_errors(&bad("src/ids.rs", "// std::net\nfn f() { aircraft::x(\"std::fs\") }"));
+    assert_no_errors(&bad("src/base/ids.rs", "// std::net\nfn f() { aircraft::x(\"std::fs\") }"));
 }

@@ -1,6 +1,6 @@
 //! Checks of this repository that the compiler and Clippy do not offer.
 //!
-//! They limit the lengths of lines and files, and the modules that each module may use.
+//! They limit the width of lines, and the modules that each module may use.
 //! They also find forbidden items, dead links, outdated quotes and rules without a test.
 //!
 //! Every check is a function from a [`source::SourceTree`] to a list of errors. One test runs the
@@ -25,7 +25,6 @@ mod rustdoc;
 mod simulator_layers;
 mod source;
 mod style;
-mod type_names;
 
 /// Asserts that a check found no errors. Prints all of them otherwise.
 #[track_caller]

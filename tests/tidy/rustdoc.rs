@@ -147,7 +147,7 @@ fn check_comments(tree: &SourceTree) -> Vec<String> {
     for file in tree.rust().filter(|file| !file.is_all_test()) {
         let root = &file.path[..file.path.find("src/").unwrap() + "src/".len()];
         let is_public = public.iter().any(|module| module.path == file.path);
-        // The names of types are unique, so a name in a public module identifies its type.
+        // An item counts as exported if a public module names it outside of a `pub(crate) use`.
         let is_exported = |header: &str| {
             let words = header.split(|c: char| !c.is_alphanumeric() && c != '_');
             let mut names = words.filter(|word| {
@@ -155,7 +155,11 @@ fn check_comments(tree: &SourceTree) -> Vec<String> {
             });
             let modules = || public.iter().filter(|module| module.path.starts_with(root));
             let is_named = |name: &str| {
-                name.len() > 1 && modules().any(|it| occurrences(&it.shipped, name).count() > 0)
+                let mut statements = modules()
+                    .flat_map(|module| module.shipped.split(';'))
+                    .filter(|statement| !statement.contains("pub(crate) use"));
+                name.len() > 1
+                    && statements.any(|statement| occurrences(statement, name).count() > 0)
             };
             is_public || names.any(is_named)
         };

@@ -206,11 +206,11 @@ fn block_comment_len(rest: &[u8]) -> usize {
     let mut depth = 0_usize;
     while at < rest.len() {
         if rest[at..].starts_with(b"/*") {
-            at = at + 2;
-            depth = depth + 1;
+            at += 2;
+            depth += 1;
         } else if rest[at..].starts_with(b"*/") {
-            at = at + 2;
-            depth = depth - 1;
+            at += 2;
+            depth -= 1;
         } else {
             at += 1;
         }

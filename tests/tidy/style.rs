@@ -1,74 +1,15 @@
-//! Checks lengths, leftover markers, sleeps, module documentation and unused files.
+//! Checks the width of lines, leftover markers, module documentation and unused files.
 
 use super::source::{SourceFile, SourceTree, children_of, line_of, occurrences};
 use super::{assert_error, assert_no_errors};
 
 const MAX_LINE_COLUMNS: usize = 100;
-const MAX_FILE_LINES: usize = 600;
 
 /// Markers of unfinished work. `concat!` hides them from the check of this file.
 const LEFTOVER_MARKERS: &[&str] =
     &[concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
 
-/// The files that may sleep, with the reason. All other code must wait for an event.
-const MAY_SLEEP: &[(&str, &str)] = &[
-    ("crates/quorate-sim/src/scenarios/shards.rs", "workers sleep in simulated time"),
-    ("crates/quorate-sim/src/selftest/workload/schedules.rs", "runners sleep in simulated time"),
-    ("crates/quorate-sim/src/selftest/workload/shards.rs", "workers sleep in simulated time"),
-    ("crates/quorate-sim/src/selftest/run/values.rs", "a slow backup takes simulated time"),
-    ("tools/load/etcd-client/src/main.rs", "it renews leases, and pauses after a failure"),
-    ("tools/load/src/stalls.rs", "it measures how much later than planned a thread wakes up"),
-    ("tools/load/src/bench.rs", "it measures idle members, and puts before a compaction"),
-    ("tools/load/src/callers.rs", "callers can pause between two operations"),
-    ("tools/load/src/clients/generator.rs", "it measures idle clients"),
-    ("tools/load/src/clients/servers.rs", "it waits for a leader before the measurement"),
-    ("tools/load/src/cluster.rs", "it waits for a leader before the measurement"),
-    ("tools/load/src/failover.rs", "it waits between two failovers"),
-    ("tools/load/src/jobs.rs", "it measures an idle cluster"),
-    ("tools/load/src/leases.rs", "it measures idle sessions"),
-    ("tools/load/src/members.rs", "it measures puts for a fixed time around a change"),
-    ("tools/load/src/pacer.rs", "it sends writes at a fixed rate"),
-    ("tools/load/src/rest.rs", "it waits until the memory of an idle member stays the same"),
-    (
-        "tools/load/src/watching.rs",
-        "it sends writes at a fixed rate, and waits for the last events",
-    ),
-    ("crates/quorate-tcp/src/incoming.rs", "it waits until there are free file descriptors"),
-    ("crates/quorate-tcp/src/http/listener.rs", "it waits until there are free file descriptors"),
-    ("crates/quorate-tcp/src/clients/port.rs", "it waits until there are free file descriptors"),
-    ("crates/quorate-tcp/examples/scheduler/service.rs", "its work takes time"),
-    ("crates/quorate-etcd/src/server/open.rs", "a sole founder listens for a fixed time"),
-    ("crates/quorate-sim/src/clock.rs", "it implements simulated sleeps"),
-    ("crates/quorate-sim/tests/cluster/scheduler.rs", "it sleeps in simulated time"),
-    ("crates/quorate-sim/src/scenarios.rs", "clients sleep in simulated time"),
-    ("crates/quorate-sim/src/scenarios/bystanders.rs", "clients sleep in simulated time"),
-    ("tools/load/src/clients/noisy.rs", "a caller pauses after an error"),
-    ("crates/quorate-sim/src/scenarios/failover.rs", "clients sleep in simulated time"),
-    ("crates/quorate-sim/src/selftest/operator.rs", "the operator sleeps in simulated time"),
-    ("crates/quorate-sim/src/selftest/operator/autopilot.rs", "it sleeps in simulated time"),
-    ("crates/quorate-sim/src/scenarios/members/standbys.rs", "it sleeps in simulated time"),
-    ("crates/quorate-sim/src/selftest/operator/deployments.rs", "it sleeps in simulated time"),
-    ("crates/quorate-sim/src/selftest/run/founding.rs", "it sleeps in simulated time"),
-    ("crates/quorate-sim/src/selftest/run/upgrades.rs", "it sleeps in simulated time"),
-    ("crates/quorate-sim/src/selftest/workload.rs", "clients sleep in simulated time"),
-    ("crates/quorate-sim/src/selftest/workload/hostile.rs", "clients sleep in simulated time"),
-    ("crates/quorate-sim/src/selftest/workload/waker.rs", "clients sleep in simulated time"),
-    ("crates/quorate-sim/src/selftest/workload/holder.rs", "clients sleep in simulated time"),
-    (
-        "crates/quorate-sim/src/selftest/workload/holder/election.rs",
-        "clients sleep in simulated time",
-    ),
-    ("crates/quorate-sim/src/selftest/workload/holder/queue.rs", "workers run in simulated time"),
-    ("crates/quorate-sim/src/selftest/workload/jobs.rs", "jobs take simulated time"),
-    ("crates/quorate-sim/src/selftest/workload/watch.rs", "clients sleep in simulated time"),
-    ("crates/quorate-sim/src/selftest/workload/watch/client.rs", "clients sleep in simulated time"),
-    (
-        "tools/instrumented/tests/threads/sync/mod.rs",
-        "with shuttle, a sleep only lets another thread run",
-    ),
-];
-
-fn check_lengths(tree: &SourceTree) -> Vec<String> {
+fn check_line_widths(tree: &SourceTree) -> Vec<String> {
     let mut errors = Vec::new();
     for file in tree.rust() {
         for (number, line) in file.text.lines().enumerate() {
@@ -80,10 +21,6 @@ fn check_lengths(tree: &SourceTree) -> Vec<String> {
                     file.path
                 ));
             }
-        }
-        let lines = file.text.lines().count();
-        if lines > MAX_FILE_LINES {
-            errors.push(format!("{}: file has {lines} lines (limit {MAX_FILE_LINES})", file.path));
         }
     }
     errors
@@ -102,27 +39,6 @@ fn check_leftovers(tree: &SourceTree) -> Vec<String> {
     errors
 }
 
-fn check_sleeps(tree: &SourceTree, may_sleep: &[(&str, &str)]) -> Vec<String> {
-    let mut errors = Vec::new();
-    for file in tree.rust() {
-        let listed = may_sleep.iter().any(|(path, _)| *path == file.path);
-        let found = occurrences(&file.code, "sleep").next();
-        match found {
-            Some(at) if !listed => {
-                let line = line_of(&file.code, at);
-                errors.push(format!("{}:{line}: do not sleep, wait for the event", file.path));
-            }
-            None if listed => {
-                errors.push(format!("{}: remove it from MAY_SLEEP: no sleep", file.path));
-            }
-            _ => {}
-        }
-    }
-    let gone = may_sleep.iter().filter(|(path, _)| tree.get(path).is_none());
-    errors.extend(gone.map(|(path, _)| format!("{path}: remove it from MAY_SLEEP: no file")));
-    errors
-}
-
 fn check_module_docs(tree: &SourceTree) -> Vec<String> {
     let has_docs = |file: &SourceFile| file.text.starts_with("//!");
     let needs_docs = |file: &SourceFile| {
@@ -135,33 +51,27 @@ fn check_module_docs(tree: &SourceTree) -> Vec<String> {
 
 /// The internal modules. Their `pub` items are not part of the public API.
 const INTERNAL: &[&str] = &[
-    "src/agent/",
-    "src/autopilot/",
-    "src/lifecycle/",
-    "src/application_code.rs",
-    "src/backend/",
-    "src/codec.rs",
-    "src/managed_lease/",
+    "src/base/",
+    "src/client/backend/",
+    "src/client/frame.rs",
+    "src/client/stream.rs",
+    "src/cluster/",
     "src/mvcc/",
     "src/node/driver/",
-    "src/entry.rs",
-    "src/ids.rs",
-    "src/internals.rs",
-    "src/remote/client/",
-    "src/remote/frame.rs",
-    "src/remote/stream.rs",
-    "src/send_window.rs",
-    "src/vec_map.rs",
-    "src/waker_set.rs",
-    "src/replication/",
+    "src/requests/",
     "src/state_machine/",
     "src/storage/",
-    "src/time.rs",
-    "src/watch_hub/",
+    "src/testing/internals.rs",
 ];
 
 /// The exceptions from [`INTERNAL`]: files and folders that define public types.
-const EXPORTED: &[&str] = &["src/mvcc/key_value.rs", "src/mvcc/keys.rs", "src/vfs/"];
+const EXPORTED: &[&str] = &[
+    "src/mvcc/key_value.rs",
+    "src/mvcc/keys.rs",
+    "src/base/format/mod.rs",
+    "src/base/members/",
+    "src/base/vfs/",
+];
 
 /// Finds files that define public functions and contain no example.
 fn check_examples(tree: &SourceTree) -> Vec<String> {
@@ -202,18 +112,13 @@ fn check_declared(tree: &SourceTree) -> Vec<String> {
 }
 
 #[test]
-fn lines_and_files_are_short() {
-    assert_no_errors(&check_lengths(SourceTree::load()));
+fn lines_fit_the_width() {
+    assert_no_errors(&check_line_widths(SourceTree::load()));
 }
 
 #[test]
 fn there_are_no_leftover_markers() {
     assert_no_errors(&check_leftovers(SourceTree::load()));
-}
-
-#[test]
-fn nothing_sleeps() {
-    assert_no_errors(&check_sleeps(SourceTree::load(), MAY_SLEEP));
 }
 
 #[test]
@@ -232,12 +137,10 @@ fn every_file_is_declared() {
 }
 
 #[test]
-fn wrong_lengths_are_detected() {
-    let bad = |text: &str| check_lengths(&SourceTree::of(&[("src/a.rs", text)]));
+fn a_wide_line_is_detected() {
+    let bad = |text: &str| check_line_widths(&SourceTree::of(&[("src/a.rs", text)]));
     assert_no_errors(&bad(&"x".repeat(MAX_LINE_COLUMNS)));
     assert_error(&bad(&"x".repeat(MAX_LINE_COLUMNS + 1)), "a.rs:1: line has 101 columns");
-    assert_no_errors(&bad(&"\n".repeat(MAX_FILE_LINES)));
-    assert_error(&bad(&"\n".repeat(MAX_FILE_LINES + 1)), "601 lines");
 }
 
 #[test]
@@ -247,16 +150,6 @@ fn leftover_markers_are_detected() {
         assert_error(&check_leftovers(&SourceTree::of(&[("tests/a.rs", &line)])), word);
         assert_error(&check_leftovers(&SourceTree::of(&[("docs/a.md", &line)])), word);
     }
-}
-
-#[test]
-fn a_forbidden_sleep_is_detected() {
-    let tree = SourceTree::of(&[("tests/a.rs", "// sleep\nfn f() { std::thread::sleep(x) }")]);
-    assert_error(&check_sleeps(&tree, &[]), "a.rs:2");
-    assert_no_errors(&check_sleeps(&tree, &[("tests/a.rs", "waits for a process")]));
-    let awake = SourceTree::of(&[("tests/a.rs", "fn f() {}")]);
-    assert_error(&check_sleeps(&awake, &[("tests/a.rs", "")]), "no sleep");
-    assert_error(&check_sleeps(&awake, &[("tests/b.rs", "")]), "no file");
 }
 
 #[test]

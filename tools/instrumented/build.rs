@@ -33,7 +33,15 @@ const BUG_TEST_SOURCES: &[Folder] = &[
 
 /// The source that `tests/threads/main.rs` compiles. That file declares `sync` and `clock` itself.
 const THREAD_TEST_SOURCES: &[Folder] = &[
-    ("src", &[WITHOUT_UNIT_TESTS, WITHOUT_INTERNALS, ("\nmod sync;", "\n")]),
+    (
+        "src",
+        &[
+            WITHOUT_UNIT_TESTS,
+            WITHOUT_INTERNALS,
+            ("\npub mod sync;", "\npub(crate) use crate::sync;"),
+            ("\npub mod clock;", "\npub(crate) use crate::clock;"),
+        ],
+    ),
     // Copy this folder again with wider visibility, overwriting the first copy. The scenarios need
     // access to the private items of a node.
     (
@@ -41,7 +49,6 @@ const THREAD_TEST_SOURCES: &[Folder] = &[
         &[
             WITHOUT_UNIT_TESTS,
             WITHOUT_INTERNALS,
-            ("\nmod clock;", "\nuse crate::clock;"),
             ("\nmod ", "\npub(crate) mod "),
             ("pub(super)", "pub(crate)"),
             ("pub(in super::super)", "pub(crate)"),

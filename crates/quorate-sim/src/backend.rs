@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use crate::local_clock::system_time;
 use quorate::internals::{
-    Backend, BackendInfo, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits, LocalData,
-    Mailbox, MvccReader, NodeCore, Scheduler, Submission, SubmitMode, WatchHub, WatchSource,
+    Backend, BackendInfo, Core, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits,
+    LocalData, Mailbox, MvccReader, Scheduler, Submission, SubmitMode, WatchHub, WatchSource,
 };
 use quorate::{ClusterId, Error, Format, Index, LeaseId, NodeId, Result, Term};
 
@@ -58,7 +58,7 @@ pub(super) struct SimBackend {
     ended: OnceLock<Option<Arc<Error>>>,
     /// Whether this node is the leader and the only voter.
     leads_alone: AtomicBool,
-    /// `NodeCore::current_as_of` in nanoseconds of the member's own clock; 0 if unknown.
+    /// `Core::current_as_of` in nanoseconds of the member's own clock; 0 if unknown.
     current_as_of: AtomicU64,
     term: AtomicU64,
     format: AtomicU8,
@@ -94,7 +94,7 @@ impl SimBackend {
         position: usize,
         limits: Limits,
         mailbox: Mailbox,
-        core: &NodeCore,
+        core: &Core,
         wakeups: &Arc<Wakeups>,
     ) -> Self {
         Self {
@@ -130,7 +130,7 @@ impl SimBackend {
         runtime.try_local_now(self.position).unwrap_or_else(last_iteration)
     }
 
-    pub(super) fn publish(&self, core: &NodeCore) {
+    pub(super) fn publish(&self, core: &Core) {
         self.leads_alone.store(core.leads_alone(), Ordering::Relaxed);
         self.current_as_of.store(core.current_as_of().nanos(), Ordering::Relaxed);
         self.cluster.store(core.address().cluster.get(), Ordering::Relaxed);

@@ -2,7 +2,7 @@
 
 use crate::client::SimClient;
 use crate::node::SimNode;
-use quorate::internals::{Driver, Instant, LogWrite, Mailbox, MemberPlan, NodeCore};
+use quorate::internals::{Core, Driver, Instant, LogWrite, Mailbox, MemberPlan};
 use quorate::members::MemberState;
 use quorate::{Error, FormatRange, NodeId};
 
@@ -14,22 +14,22 @@ pub(crate) type CheckOutcome = Result<(), String>;
 /// `node` identifies a machine. The member id and the cluster of a machine can change.
 pub(crate) enum MemberEvent<'a> {
     /// The member opened. Its core has the state that was on the disk.
-    Opened { node: NodeId, core: &'a NodeCore },
+    Opened { node: NodeId, core: &'a Core },
     /// The node begins to replace its files with those of a new member. It may never finish.
     Creating { node: NodeId, plan: &'a MemberPlan },
     /// The node continues as the new member. An `Iterated` event with the same state follows.
-    Created { node: NodeId, core: &'a NodeCore },
+    Created { node: NodeId, core: &'a Core },
     /// These log writes are synced to the disk. The core has not been notified yet.
     Durable { node: NodeId, batch: &'a [LogWrite] },
     /// The core has processed inputs. No other member or caller has received the output yet.
-    Iterated { node: NodeId, core: &'a NodeCore },
+    Iterated { node: NodeId, core: &'a Core },
     /// The member stopped: it was killed, lost power, halted or was closed.
     Ended { node: NodeId },
 }
 
 impl<'a> MemberEvent<'a> {
     /// Returns the machine and its core, if the event contains a replica.
-    pub(crate) fn core(&self) -> Option<(NodeId, &'a NodeCore)> {
+    pub(crate) fn core(&self) -> Option<(NodeId, &'a Core)> {
         match *self {
             Self::Opened { node, core }
             | Self::Created { node, core }
@@ -111,23 +111,23 @@ pub(crate) trait Checker: Send {
     /// Checks the final state, after all faults have ended and all events were processed.
     ///
     /// `members` contains the members that are up, in order.
-    fn end(&mut self, _members: &[(NodeId, &NodeCore)]) -> CheckOutcome {
+    fn end(&mut self, _members: &[(NodeId, &Core)]) -> CheckOutcome {
         Ok(())
     }
 }
 
 /// Returns whether a member takes part in the cluster.
-pub(super) fn is_active(core: &NodeCore) -> bool {
+pub(super) fn is_active(core: &Core) -> bool {
     core.status().state == MemberState::Active
 }
 
 /// Returns whether a node has the state of a cluster that accepts requests.
-pub(super) fn is_open(core: &NodeCore) -> bool {
+pub(super) fn is_open(core: &Core) -> bool {
     core.machine().members().is_open()
 }
 
 /// Returns whether a node is a standby, a permanent learner, or a voter that replaces no other.
-pub(super) fn has_final_role(core: &NodeCore) -> bool {
+pub(super) fn has_final_role(core: &Core) -> bool {
     let own = core.machine().members().get(core.address().node);
     own.is_some_and(|own| core.machine().members().has_final_role(own))
         && core.inspector().is_member()

@@ -13,7 +13,7 @@ use crate::cluster::builder::Builder;
 use crate::network::HeldEnvelope;
 use crate::node::SimNode;
 use crate::world::World;
-use quorate::internals::{EnvelopeAddress, Input, NodeCore};
+use quorate::internals::{Core, EnvelopeAddress, Input};
 use quorate::{NodeId, Result};
 
 /// A time that no test reaches.
@@ -131,7 +131,7 @@ impl ControlledCluster {
     }
 
     /// Calls `inspect` with the replica of a member, unless the member is down.
-    pub fn inspect<T>(&self, member: usize, inspect: impl FnOnce(&NodeCore) -> T) -> Option<T> {
+    pub fn inspect<T>(&self, member: usize, inspect: impl FnOnce(&Core) -> T) -> Option<T> {
         self.cluster.shared.world.lock().nodes.get(member).and_then(SimNode::core).map(inspect)
     }
 

@@ -6,7 +6,7 @@
 //! Most paths are detected from outside: from the state of members as the checkers see it, from the
 //! envelopes between members, and from the results that clients receive. The member itself counts
 //! the paths that are not visible from outside
-//! ([`NodeCounters`](quorate::internals::NodeCounters)).
+//! ([`CoreCounters`](quorate::internals::CoreCounters)).
 
 mod members;
 

@@ -11,8 +11,8 @@ use crate::local_clock::LocalClock;
 use bytes::Bytes;
 use quorate::client::ClientServer;
 use quorate::internals::{
-    DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, MemberPlan, NodeCore, Output,
-    Settings, SnapshotWorker, stuck_worker_error,
+    Core, DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, MemberPlan, Output, Settings,
+    SnapshotWorker, stuck_worker_error,
 };
 use quorate::members::MemberState;
 use quorate::{Config, Format, Index, Lane, NodeId, Result};
@@ -244,7 +244,7 @@ impl SimNode {
         self.disk.look(path, read).ok().flatten()
     }
 
-    pub(super) fn core(&self) -> Option<&NodeCore> {
+    pub(super) fn core(&self) -> Option<&Core> {
         self.running().map(|running| &running.driver.core)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::mem;
 
 use super::Cache;
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 use crate::mvcc::KeyValue;
 
 /// A change in a [`Cache`], as its [callbacks](Cache::on_change) receive it.

@@ -36,13 +36,13 @@ use super::read_query::{Read, ReadQuery, impl_freshness_options};
 use super::watch::{ListQuery, Listing, Watch};
 use crate::api::Store;
 use crate::api::call::Steps;
-use crate::backend::{ConnectionState, Freshness, Lookup, Response};
+use crate::base::ids::Revision;
+use crate::base::sync::Mutex;
+use crate::base::time::Instant;
+use crate::base::waker_set::WakerSet;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader};
-use crate::sync::Mutex;
-use crate::time::Instant;
-use crate::waker_set::WakerSet;
+use crate::requests::{ConnectionState, Freshness, Lookup, Response};
 
 pub use self::callbacks::CacheChange;
 

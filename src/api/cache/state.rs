@@ -10,10 +10,10 @@ use std::task::{Poll, Waker};
 use super::callbacks::{CacheCallback, CacheChange, CacheNotification, CallbackQueue};
 use crate::api::call::yield_now;
 use crate::api::watch::{Listing, WatchEnd, Watcher};
+use crate::base::ids::Revision;
+use crate::base::time::Instant;
 use crate::error::Result;
-use crate::ids::Revision;
 use crate::mvcc::{Event, EventKind, KeyRange, KeyValue, STEP_KEYS};
-use crate::time::Instant;
 
 /// The part of a cache that its lock protects.
 pub(super) struct CacheState {

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use super::{Cache, CacheChange};
 use crate::api::Store;
 use crate::api::tests::fake::{FakeMode, FakeNode, fake_node, filled_node};
+use crate::base::sync::wake_signal::WakeSignal;
 use crate::mvcc::KeyRange;
-use crate::sync::wake_signal::WakeSignal;
 use crate::{KeyValue, Revision};
 
 fn rev(revision: u64) -> Revision {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::{Cache, CacheState};
 use crate::api::call::Call;
-use crate::backend::Lookup;
-use crate::ids::Revision;
-use crate::waker_set::WakerSlot;
+use crate::base::ids::Revision;
+use crate::base::waker_set::WakerSlot;
+use crate::requests::Lookup;
 
 /// Creates a call that waits until a key of the cache has changed after `since`.
 ///

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use crate::api::Store;
+use crate::base::sync::Mutex;
+use crate::base::sync::atomic::{AtomicUsize, Ordering};
+use crate::base::sync::oneshot::{AsyncReceiver, RecvError};
 use crate::error::Result;
-use crate::sync::Mutex;
-use crate::sync::atomic::{AtomicUsize, Ordering};
-use crate::sync::oneshot::{AsyncReceiver, RecvError};
 
 /// Calls `callback` with the response when it arrives, without blocking the caller.
 pub(crate) fn on_response<T, F>(store: &Store, receiver: AsyncReceiver<Result<T>>, callback: F)

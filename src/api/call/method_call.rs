@@ -33,16 +33,16 @@ use super::steps::{Steps, StepsLeft};
 use super::{CallContext, FromResponse, MAX_RESPONSE_DELAY, polled_after_completion};
 use crate::api::Store;
 use crate::api::kv::encode_command;
-use crate::backend::{Request, Response, Submission, SubmitMode};
+use crate::base::sync::oneshot::{AsyncReceiver, Receiver, RecvError};
+use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::{Request, Response, Submission, SubmitMode};
 use crate::state_machine::{Command, CommandResponse};
-use crate::sync::oneshot::{AsyncReceiver, Receiver, RecvError};
-use crate::time::Instant;
 
 /// One kind of request: how it is submitted, and how the node's response is converted.
 pub(crate) trait Method: Unpin {
     /// The response of the node.
-    type NodeResponse: FromResponse;
+    type BackendResponse: FromResponse;
     /// The response that the caller receives.
     type Response;
 
@@ -56,7 +56,7 @@ pub(crate) trait Method: Unpin {
     fn finish(
         &mut self,
         store: &Store,
-        response: Self::NodeResponse,
+        response: Self::BackendResponse,
     ) -> Result<Steps<Self::Response>>;
 }
 
@@ -302,7 +302,7 @@ impl SubmitContext<'_> {
     }
 
     /// Submits a command.
-    pub(crate) fn write<M: Method<NodeResponse = CommandResponse>>(
+    pub(crate) fn write<M: Method<BackendResponse = CommandResponse>>(
         &self,
         command: &Command,
     ) -> Result<Submitted<M>> {
@@ -339,7 +339,7 @@ impl<R, const IS_WRITE: bool> PlainMethod<R, IS_WRITE> {
 }
 
 impl<R: FromResponse, const IS_WRITE: bool> Method for PlainMethod<R, IS_WRITE> {
-    type NodeResponse = R;
+    type BackendResponse = R;
     type Response = R;
 
     const IS_WRITE: bool = IS_WRITE;

@@ -5,18 +5,18 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 
-use crate::backend::{ChunkPage, Response};
+use crate::base::ids::{LeaseId, NodeId, Revision};
+use crate::base::members::MemberList;
+use crate::base::sync::Mutex;
+use crate::base::sync::oneshot::{AsyncReceiver, RecvError};
+use crate::base::vec_map::VecMap;
 use crate::error::{Error, Result};
-use crate::ids::{LeaseId, NodeId, Revision};
-use crate::managed_lease::{LeaseOpened, LeaseState};
-use crate::membership::MemberList;
 use crate::mvcc::KeyValue;
+use crate::requests::{ChunkPage, Response};
+use crate::requests::{LeaseOpened, LeaseState};
 use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::LeasePage;
 use crate::state_machine::txn::TxnCommandResponse;
-use crate::sync::Mutex;
-use crate::sync::oneshot::{AsyncReceiver, RecvError};
-use crate::vec_map::VecMap;
 
 /// The content of one kind of response.
 pub(crate) trait FromResponse: Sized + Unpin {

@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use crate::api::Store;
+use crate::base::sync::Mutex;
 use crate::error::Result;
-use crate::sync::Mutex;
 
 type BoxedSteps<R> = Pin<Box<dyn Future<Output = Result<R>> + Send>>;
 

@@ -8,7 +8,7 @@ use super::*;
 use crate::api::tests::fake::stepping::poll_once;
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, fake_node};
 use crate::error::ErrorKind;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 /// Creates a node with `keys` keys, named `00000`, `00001` and so on.
 fn node_with_keys(mode: FakeMode, keys: u32) -> (Arc<FakeNode>, Store) {

@@ -10,11 +10,11 @@ use crate::api::tests::fake::{
     FakeMode, FakeNode, FakeResponse, MAX_REQUEST_BYTES, MEMBER, fake_node,
 };
 use crate::api::{Header, Store, transfer_leader};
+use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
+use crate::base::sync::wake_signal::WakeSignal;
 use crate::error::{Error, ErrorKind};
-use crate::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
 use crate::mvcc::KeyRange;
 use crate::state_machine::{COMMAND_HEADER_BYTES, CommandResponse, Rejection};
-use crate::sync::wake_signal::WakeSignal;
 
 fn rev(revision: u64) -> Revision {
     Revision::new(revision)

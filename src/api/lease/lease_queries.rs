@@ -10,11 +10,11 @@ use crate::api::call::{
 };
 use crate::api::response::{Header, LeasesResponse, TimeToLiveResponse};
 use crate::api::scope::Scope;
-use crate::backend::{Lookup, Request};
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::Result;
-use crate::ids::{LeaseId, Revision};
-use crate::managed_lease::LeaseState;
 use crate::mvcc::{KeyRange, KeyValue, RevisionPin, STEP_KEYS};
+use crate::requests::LeaseState;
+use crate::requests::{Lookup, Request};
 use crate::state_machine::LeaseKeys;
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
 
@@ -74,7 +74,7 @@ impl TimeToLive {
 }
 
 impl Method for TimeToLiveMethod {
-    type NodeResponse = LeaseState;
+    type BackendResponse = LeaseState;
     type Response = TimeToLiveResponse;
 
     const IS_WRITE: bool = false;

@@ -1,7 +1,7 @@
 //! Leases: the keys that are attached to a lease are deleted unless it is renewed in time.
 //!
 //! The state machine defines what a lease is and when it expires (`state_machine/lease.rs`).
-//! `managed_lease/mod.rs` computes how long the holder of a lease can rely on it. This module
+//! `requests/leases/managed.rs` computes how long the holder of a lease can rely on it. This module
 //! contains only the requests. `api/session.rs` contains sessions, whose leases the node
 //! renews.
 //!
@@ -26,9 +26,9 @@ use super::call::{Call, Method, MethodCall, Steps, SubmitContext, Submitted, imp
 use super::kv::write_error;
 use super::response::{GrantResponse, Header, KeepAliveResponse, RevokeResponse};
 use crate::api::{Scope, Store};
-use crate::backend::Request;
+use crate::base::ids::{Index, LeaseId};
 use crate::error::{Error, Result};
-use crate::ids::{Index, LeaseId};
+use crate::requests::Request;
 use crate::state_machine::lease::MAX_TTL_MS;
 use crate::state_machine::{Command, CommandResponse, Rejection};
 
@@ -95,7 +95,7 @@ impl Grant {
 }
 
 impl Method for GrantMethod {
-    type NodeResponse = CommandResponse;
+    type BackendResponse = CommandResponse;
     type Response = GrantResponse;
 
     const IS_WRITE: bool = true;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::api::Store;
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, MIN_TTL, fake_node};
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::ErrorKind;
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
 use crate::state_machine::lease::MAX_TTL_MS;
 use crate::state_machine::{Command, CommandResponse};

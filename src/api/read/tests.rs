@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::api::tests::fake::{FakeMode, fake_node};
 use crate::api::{RangeRead, RangeResponse, Store};
+use crate::base::ids::Revision;
 use crate::error::ErrorKind;
-use crate::ids::Revision;
 use crate::mvcc::{Order, SortBy};
 
 fn rev(revision: u64) -> Revision {

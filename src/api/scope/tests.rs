@@ -7,11 +7,11 @@ use super::*;
 use crate::api::Session;
 use crate::api::tests::fake::{FakeMode, MAX_REQUEST_BYTES, fake_node};
 use crate::api::{Cache, Compare, Store, Transaction, Watcher};
+use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::{Leadership, LockGuard};
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{Order, SortBy};
 use crate::state_machine::COMMAND_HEADER_BYTES;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 fn store() -> Store {
     let (node, store) = fake_node(FakeMode::RespondAtOnce);

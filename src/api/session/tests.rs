@@ -7,10 +7,10 @@ use crate::api::tests::fake::{
     FakeMode, FakeNode, FakeResponse, MIN_SESSION_TTL, MIN_TTL, fake_node,
 };
 use crate::api::{Session, Store};
-use crate::backend::Scheduler;
+use crate::base::ids::LeaseId;
+use crate::base::sync::wake_signal::WakeSignal;
 use crate::error::ErrorKind;
-use crate::ids::LeaseId;
-use crate::sync::wake_signal::WakeSignal;
+use crate::requests::Scheduler;
 
 fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)

@@ -9,25 +9,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::Store;
-use crate::backend::{
+use crate::base::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
+use crate::base::format::{Format, FormatRange};
+use crate::base::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
+use crate::base::time::Instant;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::watch::{NotifyBudget, WatchHub, WatchSource};
+use crate::mvcc::{GcLimits, MvccReader};
+use crate::requests::{
     Backend, BackendInfo, Limits, LocalData, Lookup, Request, Response, ResponseSender, Scheduler,
     Submission, SubmitMode,
 };
-use crate::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
-use crate::error::{Error, ErrorKind, Result};
-use crate::format::{Format, FormatRange};
-use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
-use crate::managed_lease::{
+use crate::requests::{
     LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, ManagedLease, ManagedLeaseId,
     PendingDeletion, UnclaimedLease, deadline,
 };
-use crate::mvcc::{GcLimits, MvccReader};
 use crate::state_machine::lease::{Lease, LeaseFilter};
 use crate::state_machine::{
     Command, CommandResponse, Genesis, Member, Origin, Rejection, StateMachine, set_origin,
 };
-use crate::time::Instant;
-use crate::watch_hub::{NotifyBudget, WatchHub, WatchSource};
 
 pub const MEMBER: NodeId = NodeId::new(7);
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::api::Store;
 use crate::api::tests::fake::stepping::poll_once;
 use crate::api::tests::fake::{FakeMode, FakeNode, fake_node};
+use crate::base::ids::LeaseId;
 use crate::error::{Error, Result};
-use crate::ids::LeaseId;
 use crate::{KeyRange, Op, Session};
 
 const TTL: Duration = Duration::from_secs(10);

@@ -11,10 +11,10 @@ use super::Isolation;
 use crate::api::Store;
 use crate::api::call::BuiltRequest;
 use crate::api::txn::{Op, TxnRequest, mismatch_error};
-use crate::backend::Freshness;
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, Result};
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query, RESERVED_MARKER};
+use crate::requests::Freshness;
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
     PutCommand, TxnCommand,

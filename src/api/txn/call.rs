@@ -9,13 +9,13 @@ use crate::api::Store;
 use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, yield_now};
 use crate::api::kv::write_error;
 use crate::api::read_query::Read;
-use crate::backend::Freshness;
+use crate::base::ids::Revision;
+use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
 use crate::mvcc::{KeyValues, STEP_KEYS};
+use crate::requests::Freshness;
 use crate::state_machine::txn::{RangeReads, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Command, CommandResponse};
-use crate::time::Instant;
 
 /// A transaction with its options, and its request once it is submitted.
 pub(crate) struct TxnCall {
@@ -142,7 +142,7 @@ impl TxnCall {
 }
 
 impl Method for TxnMethod {
-    type NodeResponse = CommandResponse;
+    type BackendResponse = CommandResponse;
     type Response = TxnCommandResponse;
 
     const IS_WRITE: bool = true;

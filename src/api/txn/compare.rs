@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::api::scope::Scope;
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::Result;
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{IntoBytes, KeyRange};
 use crate::state_machine::txn::{self, CompareOperator, CompareTarget};
 

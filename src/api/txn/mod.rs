@@ -23,9 +23,9 @@ pub(crate) use self::response::mismatch_error;
 pub use self::response::{OpResponse, TxnResponse};
 use super::call::impl_call;
 use crate::api::Store;
-use crate::backend::Freshness;
+use crate::base::ids::Revision;
 use crate::error::Result;
-use crate::ids::Revision;
+use crate::requests::Freshness;
 use crate::state_machine::txn::TxnCommand;
 
 /// A request that checks conditions and executes one of two lists of operations atomically.

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::api::tests::fake::{FakeMode, FakeResponse, MAX_TXN_OPS, fake_node, filled_node};
-use crate::ids::{LeaseId, Revision};
+use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
 use crate::state_machine::txn::TxnCommandResponse;
 use crate::state_machine::{CommandResponse, Rejection};

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crate::api::{CacheBuilder, Get, ListAndWatch, Op, RangeRead};
+use crate::base::ids::Revision;
 use crate::error::Result;
-use crate::ids::Revision;
 use crate::mvcc::{Order, SortBy};
 
 /// A read that decodes the values in its response. It has the options of the untyped read.

@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use super::*;
 use crate::api::tests::fake::{FakeMode, fake_node};
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct TypedTestJob {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::{Codec, Json, decode_value, encode};
 use crate::api::Transaction;
+use crate::base::ids::LeaseId;
 use crate::error::Result;
-use crate::ids::LeaseId;
 use crate::mvcc::{IntoBytes, KeyRange};
 
 /// Reads and writes values of the type `T` in a [`Transaction`].

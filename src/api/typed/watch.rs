@@ -11,8 +11,8 @@ use crate::api::watch::{Pull, PullResult, WatchEndState, impl_stream};
 use crate::api::{
     Header, ListAndWatch, Listing, Next, Store, Watch, WatchBatch, WatchEnd, WatchIter, Watcher,
 };
+use crate::base::ids::{Revision, WatchId};
 use crate::error::Result;
-use crate::ids::{Revision, WatchId};
 use crate::mvcc::{Event, EventKind, KeyValue};
 
 type DecodeFn<T> = fn(&KeyValue) -> Result<T>;

@@ -1,6 +1,6 @@
 //! The batches that a watcher delivers.
 
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 use crate::mvcc::Event;
 
 /// The events of one or more whole revisions, in order.

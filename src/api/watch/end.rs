@@ -3,8 +3,8 @@
 use std::fmt;
 
 use super::{ListAndWatch, Watch};
+use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind};
-use crate::ids::Revision;
 
 /// The reason why a watcher has ended. The watcher returns it as its last item.
 ///

@@ -7,10 +7,10 @@ use crate::api::Store;
 use crate::api::call::{FromResponse, MethodCall, Steps, impl_call};
 use crate::api::read_query::{Read, ReadQuery, impl_freshness_options, read_in_steps};
 use crate::api::response::Header;
-use crate::backend::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
+use crate::base::time::Instant;
 use crate::error::Result;
 use crate::mvcc::{KeyValue, MvccReader, RangePage};
-use crate::time::Instant;
+use crate::requests::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Response};
 
 /// A request that reads a range and then watches it for later changes, without a gap.
 ///

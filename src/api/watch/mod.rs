@@ -40,11 +40,11 @@ pub(crate) use self::watcher::node_end;
 use super::call::MethodCall;
 use super::read_query::Read;
 use crate::api::Store;
+use crate::base::ids::{Revision, WatchId};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{Revision, WatchId};
 use crate::mvcc::KeyRange;
-pub use crate::watch_hub::WatchCanceller;
-use crate::watch_hub::{EventCursor, Notifier, WatchSpec};
+pub use crate::mvcc::watch::WatchCanceller;
+use crate::mvcc::watch::{EventCursor, Notifier, WatchSpec};
 
 /// A builder for a [`Watcher`], created by [`Store::watch`].
 ///

@@ -9,9 +9,9 @@ use std::time::Duration;
 use super::pull::{Next, Pull, PullResult, WatchEndState, WatchIter, impl_stream};
 use super::{Watch, WatchBatch, WatchEnd, watcher};
 use crate::api::{Scope, Store};
+use crate::base::ids::{Revision, WatchId};
 use crate::error::Error;
-use crate::ids::{Revision, WatchId};
-use crate::watch_hub::{EventCursor, Notifier, NotifierQueue, WatchProgress};
+use crate::mvcc::watch::{EventCursor, Notifier, NotifierQueue, WatchProgress};
 
 /// The number of watchers without events that a call polls before it lets other tasks run.
 const MAX_EMPTY_POLLS: usize = 256;

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use crate::api::Store;
 use crate::api::tests::fake::{FakeMode, FakeNode, fake_node, filled_node};
+use crate::base::sync::wake_signal::WakeSignal;
+use crate::base::time::Instant;
 use crate::mvcc::KeyRange;
-use crate::sync::wake_signal::WakeSignal;
-use crate::time::Instant;
 use crate::watch::{WatchBatch, WatchEnd, Watcher};
 use crate::{EventKind, Revision, WatchId};
 

@@ -9,9 +9,9 @@ use super::pull::{Next, Pull, PullResult, WatchEndState, WatchIter, impl_stream}
 use super::{Listing, Watch, WatchBatch, WatchCompacted, WatchEnd};
 use crate::api::call::{StepsLeft, wait_for_timer};
 use crate::api::{Scope, Store};
-use crate::ids::{Revision, WatchId};
+use crate::base::ids::{Revision, WatchId};
+use crate::mvcc::watch::{CursorOutput, EventCursor, WatchCanceller};
 use crate::mvcc::{Event, KeyValue, Query, RangePage};
-use crate::watch_hub::{CursorOutput, EventCursor, WatchCanceller};
 
 /// How long a client waits before it asks an overloaded member for a listing again.
 const RELIST_PAUSE: Duration = Duration::from_millis(100);

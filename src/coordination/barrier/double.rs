@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::wait_for_event;
 use crate::api::call::{Call, CallContext};
 use crate::api::{Compare, KeyValue, Op, ReservedKind, Session, SessionRef, Store};
+use crate::base::ids::Revision;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::name::ObjectName;
 use crate::coordination::wait_queue::{
@@ -15,7 +16,6 @@ use crate::coordination::wait_queue::{
     is_entry_of_any_wait_queue, key_range,
 };
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
 
 /// A barrier that a fixed number of participants enter together and leave together.
 ///

@@ -29,9 +29,9 @@ use super::wait_queue::hold_key;
 use crate::api::call::Call;
 use crate::api::watch::Watch;
 use crate::api::{Event, KeyValue, ReservedKind, Session, Store, map_missing_lease, session_lease};
+use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
 use crate::error::Result;
-use crate::ids::{LeaseId, Revision};
 
 /// A barrier that one client holds while others wait.
 ///

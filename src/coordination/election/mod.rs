@@ -40,9 +40,9 @@ use crate::api::call::{Call, CallContext};
 use crate::api::{
     Event, IntoBytes, KeyValue, ReservedKind, Session, SessionRef, Store, Watch, decode_text,
 };
+use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{LeaseId, Revision};
 
 /// An election, in which one candidate leads at a time.
 ///

@@ -14,13 +14,13 @@ use crate::api::tests::fake::stepping::{
 };
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse};
 use crate::api::{Op, Store, WatchEnd};
-use crate::backend::Scheduler;
+use crate::base::ids::{LeaseId, Revision};
+use crate::base::time::Instant;
 use crate::coordination::{Leadership, Observed, Observer};
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
+use crate::requests::Scheduler;
 use crate::state_machine::Command;
 use crate::state_machine::txn::DeleteCommand;
-use crate::time::Instant;
 
 mod run;
 

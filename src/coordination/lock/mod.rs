@@ -14,9 +14,9 @@ use super::wait_queue::{
 };
 use crate::api::call::Call;
 use crate::api::{ReservedKind, Session, Store};
+use crate::base::ids::LeaseId;
 use crate::coordination::name::ObjectName;
 use crate::error::{Error, Result};
-use crate::ids::LeaseId;
 
 /// A distributed lock that has one holder at a time.
 ///

@@ -8,13 +8,13 @@ use crate::api::tests::fake::stepping::{
 };
 use crate::api::tests::fake::{FakeMode, FakeResponse};
 use crate::api::{Compare, Op, Store};
-use crate::backend::Scheduler;
+use crate::base::ids::{LeaseId, Revision};
+use crate::base::sync::wake_signal::WakeSignal;
+use crate::base::time::Instant;
 use crate::coordination::{Leadership, LockGuard};
 use crate::error::ErrorKind;
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
-use crate::sync::wake_signal::WakeSignal;
-use crate::time::Instant;
+use crate::requests::Scheduler;
 
 mod cancelled;
 mod fenced;

@@ -11,9 +11,9 @@ use crate::api::call::{
 };
 use crate::api::kv::{encode_command, write_error};
 use crate::api::{KeyRange, RangeRead, Session, SessionRef, Store, map_missing_lease, run_fenced};
-use crate::backend::{Lookup, Request};
 use crate::coordination::role::StopSignal;
 use crate::error::{Error, Result};
+use crate::requests::{Lookup, Request};
 use crate::state_machine::queue::{
     ClaimCommand, JobChange, JobCommand, JobPart, JobState, RetryPolicy,
 };

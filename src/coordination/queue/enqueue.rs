@@ -163,7 +163,7 @@ impl EnqueueMethod {
 }
 
 impl Method for EnqueueMethod {
-    type NodeResponse = CommandResponse;
+    type BackendResponse = CommandResponse;
     type Response = EnqueueResponse;
 
     const IS_WRITE: bool = true;

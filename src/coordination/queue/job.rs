@@ -11,15 +11,15 @@ use bytes::Bytes;
 use super::{change_jobs, millis};
 use crate::api::call::{Call, CallContext, Notice, impl_call, unexpected_response};
 use crate::api::{Compare, Fence, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text};
+use crate::base::ids::Revision;
+use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::coordination::role::{StopSignal, run_unless};
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::state_machine::Command;
 use crate::state_machine::queue::{
     ClaimRef, ClaimedJob, JobChange, JobCommand, JobKey, JobPart, JobState, MAX_REASON_BYTES,
     SHORT_REASON_BYTES,
 };
-use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// A claimed job. No other worker receives it while the claim is valid.
 ///

@@ -8,9 +8,9 @@ use futures_util::future::try_join_all;
 use super::Queue;
 use crate::api::call::{Call, CallContext, LazyCall, impl_call};
 use crate::api::{KeyRange, KeyValue, Op, client_names};
-use crate::backend::{Lookup, Request};
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, Result};
-use crate::ids::{LeaseId, Revision};
+use crate::requests::{Lookup, Request};
 use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState};
 
 const DEFAULT_LIMIT: usize = 100;

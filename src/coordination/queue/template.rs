@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{Enqueue, Queue};
 use crate::api::call::CallContext;
 use crate::api::{Op, Store};
-use crate::codec::impl_encode;
+use crate::base::codec::impl_encode;
 use crate::error::Result;
 use crate::state_machine::queue::{JobKey, JobPart, JobState};
 

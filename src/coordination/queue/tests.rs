@@ -275,7 +275,7 @@ fn the_backend_repeats_the_failure_of_a_dropped_job() {
 fn too_many_pending_deletions_reject_new_claims() {
     let (_, queue, session) = open_queue();
     enqueue(&queue, "a");
-    for tag in 0..crate::managed_lease::MAX_PENDING_DELETIONS.try_into().unwrap() {
+    for tag in 0..crate::requests::MAX_PENDING_DELETIONS.try_into().unwrap() {
         let change = JobChange::Unclaim { lease: session.lease(), tag };
         queue.store.write_after_pending(Command::Job(JobCommand { queue: Bytes::new(), change }));
     }

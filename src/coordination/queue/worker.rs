@@ -17,12 +17,12 @@ use super::claim::{ClaimOptions, Consumer, claim_options};
 use super::job::{HeldClaim, Job, panic_reason};
 use crate::api::call::{CallContext, wait_for_timer};
 use crate::api::{SessionRef, run_fenced};
+use crate::base::sync::Mutex;
 use crate::coordination::role::{
     LogLimit, RoleBackoff, RoleLoop, StopSignal, Tenure, keep_role, run_unless,
 };
 use crate::error::{Error, Result};
 use crate::state_machine::queue::JobChange;
-use crate::sync::Mutex;
 
 /// Each idle slot has a watcher, and a client must have some left for other uses.
 const MAX_CONCURRENCY: usize = 4_096;

@@ -9,9 +9,9 @@ use std::task::Poll;
 use super::{RoleOptions, StopSignal};
 use crate::api::call::Notice;
 use crate::api::{Fence, Session, Store};
-use crate::sync::Mutex;
-use crate::time::Instant;
-use crate::waker_set::{WakerSet, WakerSlot};
+use crate::base::sync::Mutex;
+use crate::base::time::Instant;
+use crate::base::waker_set::{WakerSet, WakerSlot};
 
 /// Observes and controls a [`RoleLoop`](super::RoleLoop) from other tasks or threads.
 ///

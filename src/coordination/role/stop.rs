@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::sync::atomic::{AtomicBool, Ordering};
-use crate::waker_set::{WakerSet, WakerSlot};
+use crate::base::sync::atomic::{AtomicBool, Ordering};
+use crate::base::waker_set::{WakerSet, WakerSlot};
 
 /// A request to stop, which its clones share. It is never withdrawn.
 #[derive(Clone, Debug, Default)]

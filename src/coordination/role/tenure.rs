@@ -8,10 +8,10 @@ use super::handle::{HeldRole, RoleControl};
 use super::{RoleOptions, StopSignal, WorkError, run_unless};
 use crate::api::call::wait_for_timer;
 use crate::api::{Session, SessionRef, Store};
+use crate::base::sync::Mutex;
+use crate::base::time::Instant;
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, Result};
-use crate::sync::Mutex;
-use crate::time::Instant;
 
 /// The first pause after a failure, so that immediate errors cause no busy loop.
 const MIN_PAUSE: Duration = Duration::from_millis(100);

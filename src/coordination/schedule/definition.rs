@@ -6,7 +6,7 @@ use super::record::ScheduleDefinition;
 use super::record_key;
 use super::timetable::{Timetable, Timing};
 use crate::api::Store;
-use crate::codec::impl_encode;
+use crate::base::codec::impl_encode;
 use crate::coordination::queue::Enqueue;
 use crate::error::{Error, Result};
 

@@ -9,7 +9,7 @@ use super::record::ScheduleRecord;
 use super::timetable::Timetable;
 use super::wall_clock::to_system_time;
 use crate::api::KeyValue;
-use crate::codec::impl_encode;
+use crate::base::codec::impl_encode;
 
 /// The state of a schedule, returned by [`Schedules::list`](super::Schedules::list) and
 /// [`Schedules::get`](super::Schedules::get).

@@ -40,8 +40,8 @@ pub use self::runner::ScheduleRunner;
 use self::wall_clock::WallClock;
 use crate::api::call::{Call, CallContext};
 use crate::api::{KeyRange, KeyValue, ReservedKey, ReservedKind, Store};
+use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
 
 /// The name is part of the ids of the jobs, which have at most 256 bytes.
 const MAX_NAME_BYTES: usize = 200;

@@ -9,10 +9,10 @@ use super::wall_clock::{MAX_TIME, to_system_time};
 use super::{MissedRuns, name_of, record_key};
 use crate::api::call::CallContext;
 use crate::api::{Compare, KeyRange, KeyValue, Op, Store};
-use crate::codec::{ByteReader, Encode, decode_all, impl_encode};
+use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
+use crate::base::ids::Revision;
 use crate::coordination::queue::{Enqueue, Job, JobTemplate};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
 
 /// The first byte of a record. A build skips the records of a version that it does not know.
 const VERSION: u64 = 1;

@@ -16,11 +16,11 @@ use super::wall_clock::WallClock;
 use super::{Schedules, UnreadableRecord, all_records, declare, name_of};
 use crate::api::call::{CallContext, polled_after_completion, wait_for_timer};
 use crate::api::{KeyValue, Store, WatchBatch, run_fenced};
-use crate::codec::checksum;
+use crate::base::codec::checksum;
+use crate::base::ids::Revision;
+use crate::base::time::Instant;
 use crate::coordination::role::{LogLimit, RoleBackoff, run_unless};
 use crate::error::{Error, Result};
-use crate::ids::Revision;
-use crate::time::Instant;
 
 /// The longest wait, and so the time within which a step of the wall clock is noticed.
 const MAX_WAIT: Duration = Duration::from_secs(1);

@@ -11,9 +11,9 @@ use super::wall_clock::{MAX_TIME, to_system_time};
 use super::*;
 use crate::api::tests::fake::stepping::{notify_and_poll, poll_once, responding_node};
 use crate::api::tests::fake::{FakeNode, FakeResponse};
+use crate::base::sync::Mutex;
 use crate::coordination::Enqueue;
 use crate::state_machine::queue::{JobKey, JobPart};
-use crate::sync::Mutex;
 
 const HOUR: u64 = 3_600_000;
 
@@ -129,7 +129,7 @@ fn many_runners_write_once_for_a_due_time_and_never_in_between() {
         for _ in 0..300 {
             bench.node.advance_clock(Duration::from_millis(10));
             // No runner learns of a write in the step in which it happens.
-            bench.node.notify_watchers(crate::time::Instant::default());
+            bench.node.notify_watchers(crate::base::time::Instant::default());
             runners.iter_mut().for_each(|runner| assert!(poll_once(runner).is_none()));
         }
         bench.take_writes()

@@ -6,7 +6,7 @@ use std::{fmt, iter};
 #[cfg(feature = "cron")]
 use super::cron::CronTimes;
 use super::wall_clock::MAX_TIME;
-use crate::codec::impl_encode;
+use crate::base::codec::impl_encode;
 use crate::error::{Error, Result};
 
 /// The most due times of a pattern that one count includes. Each one needs a search.

@@ -2,11 +2,11 @@ use futures_executor::block_on;
 
 use crate::api::tests::fake::stepping::{notify_and_poll, open_session, reserved, responding_node};
 use crate::api::{Op, Store};
+use crate::base::sync::wake_signal::WakeSignal;
+use crate::base::time::Instant;
 use crate::coordination::LockGuard;
 use crate::coordination::wait_queue::MAX_WATCHED_KEYS;
 use crate::mvcc::KeyRange;
-use crate::sync::wake_signal::WakeSignal;
-use crate::time::Instant;
 
 fn count(store: &Store) -> u64 {
     block_on(store.range(KeyRange::prefix(reserved("#semaphore/s/")))).unwrap().count

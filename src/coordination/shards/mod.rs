@@ -34,8 +34,8 @@ use super::role::{RoleLoop, keep_role};
 use crate::api::call::Call;
 use crate::api::watch::{Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, impl_stream};
 use crate::api::{Compare, KeyRange, KeyValue, Op, ReservedKind, Store};
+use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 
 /// The maximum number of shards. Every worker examines all of them after each change.
 const MAX_SHARDS: usize = 16_384;

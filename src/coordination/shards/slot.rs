@@ -8,13 +8,13 @@ use futures_util::future::{AbortHandle, AbortRegistration, Abortable};
 
 use super::Shard;
 use crate::api::Fence;
-use crate::application_code::panic_text;
+use crate::base::application_code::panic_text;
+use crate::base::ids::Revision;
+use crate::base::time::Instant;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::{RoleBackoff, StopSignal};
 use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::Result;
-use crate::ids::Revision;
-use crate::time::Instant;
 
 /// A shard from the moment when the worker sees its own key until that key and the work are gone.
 ///

@@ -22,14 +22,14 @@ use crate::api::watch::Pull;
 use crate::api::{
     Compare, Fence, KeyValue, Op, SessionRef, Store, Txn, map_missing_lease, run_fenced,
 };
+use crate::base::ids::{LeaseId, Revision};
+use crate::base::time::Instant;
 use crate::coordination::group::{newest_by_name, register};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::mirror::DirectoryMirror;
 use crate::coordination::role::{LogLimit, RoleBackoff, Tenure};
 use crate::coordination::wait_queue::EnterOptions;
 use crate::error::Result;
-use crate::ids::{LeaseId, Revision};
-use crate::time::Instant;
 
 /// The maximum number of shards that one transaction claims or releases.
 const MAX_BATCH: usize = 128;

@@ -11,16 +11,16 @@ use crate::api::tests::fake::stepping::{
     all_keys, open_session, poll_once, reserved, responding_node,
 };
 use crate::api::tests::fake::{FakeNode, MEMBER};
-use crate::backend::{
+use crate::base::sync::wake_signal::WakeSignal;
+use crate::base::time::Instant;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::watch::WatchSource;
+use crate::mvcc::{KeyRange, LongRead};
+use crate::requests::LeaseReleases;
+use crate::requests::{
     Backend, BackendInfo, Limits, LocalData, Lookup, Request, Response, Scheduler, Submission,
     SubmitMode,
 };
-use crate::error::{Error, ErrorKind, Result};
-use crate::managed_lease::LeaseReleases;
-use crate::mvcc::{KeyRange, LongRead};
-use crate::sync::wake_signal::WakeSignal;
-use crate::time::Instant;
-use crate::watch_hub::WatchSource;
 
 /// A client of a fake node. Lookups that wait get their responses only from the test.
 struct FakeClient {

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use super::{WaitQueueEntry, is_entry_of_any_wait_queue};
 use crate::api::watch::{Watch, Watcher};
 use crate::api::{Event, FenceChanged, KeyRange, Store};
+use crate::base::ids::Revision;
 use crate::error::Result;
-use crate::ids::Revision;
 
 /// A future that completes when an entry should check its wait queue again.
 ///

@@ -8,10 +8,10 @@ use super::view::WaitQueueReader;
 use super::{ReadMode, Selection};
 use crate::api::call::{Call, CallContext};
 use crate::api::{KeyValue, Store, client_names, member_names};
-use crate::codec::impl_encode;
+use crate::base::codec::impl_encode;
+use crate::base::ids::{LeaseId, NodeId, Revision};
 use crate::coordination::name::ObjectName;
 use crate::error::Result;
-use crate::ids::{LeaseId, NodeId, Revision};
 
 /// The maximum number of holders that a text names.
 const MAX_NAMED_HOLDERS: usize = 3;

@@ -9,9 +9,9 @@ use crate::api::call::CallContext;
 use crate::api::{
     Compare, KeyAge, KeyDeletion, Op, SessionRef, TrackedTxn, Txn, map_missing_lease,
 };
+use crate::base::ids::LeaseId;
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::LeaseId;
 
 /// The maximum number of key names to try for an entry.
 ///

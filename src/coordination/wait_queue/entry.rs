@@ -8,10 +8,10 @@ use bytes::Bytes;
 use super::view::{EntryQuery, ReadMode, WaitQueueReader, WaitQueueView};
 use crate::api::call::CallContext;
 use crate::api::{Fence, KeyAge, KeyDeletion, SessionRef, Store, TrackedTxn};
+use crate::base::ids::Revision;
+use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::coordination::guard::LockGuard;
 use crate::error::Result;
-use crate::ids::Revision;
-use crate::sync::atomic::{AtomicBool, Ordering};
 
 /// A key in a wait queue, with what this process knows about it.
 ///

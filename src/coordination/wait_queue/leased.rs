@@ -25,9 +25,9 @@ use crate::api::{
     Compare, Event, Header, KeyAge, KeyDeletion, KeyRange, KeyValue, Op, ReservedKey, Store,
     TrackedTxn, TxnResponse, run_fenced,
 };
+use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{LeaseId, Revision};
 
 /// The number of the oldest keys in which a dropped call looks for an entry before its own.
 const MAX_OLDEST_KEYS: usize = 1024;

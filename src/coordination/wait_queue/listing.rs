@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::contenders::is_reader;
 use super::{Contender, Sharing, entry_suffix};
 use crate::api::{KeyValue, ReservedKey, ReservedKind};
-use crate::codec::impl_encode;
+use crate::base::codec::impl_encode;
 
 /// What a [`Contender`] holds or waits for, as far as its key shows that.
 ///

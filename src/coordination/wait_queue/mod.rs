@@ -66,9 +66,9 @@ pub(super) use self::rule::{Blockers, LockRule};
 use self::view::WaitQueueReader;
 pub(super) use self::view::{ReadMode, Selection, key_range};
 use crate::api::{KeyRange, KeyValue, Store, is_entry_name};
+use crate::base::ids::Revision;
 use crate::coordination::name::ObjectName;
 use crate::error::Result;
-use crate::ids::Revision;
 
 /// A wait queue: a directory of keys in a store.
 #[derive(Clone, Debug)]

@@ -9,9 +9,9 @@ use super::{
 };
 use crate::api::call::{Call, CallContext};
 use crate::api::{KeyRange, KeyValue, Session, SessionRef, Store};
+use crate::base::ids::Revision;
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 
 /// With more permits than this, a waiting entry watches the whole queue instead of single keys.
 pub(in crate::coordination) const MAX_WATCHED_KEYS: usize = 32;

@@ -6,7 +6,7 @@ mod loss;
 use std::time::Duration;
 
 use crate::api::tests::fake::{self, fake_node};
-use crate::ids::LeaseId;
+use crate::base::ids::LeaseId;
 use crate::mvcc::KeyRange;
 
 /// REC-5

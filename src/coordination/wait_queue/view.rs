@@ -11,8 +11,8 @@ use crate::api::call::CallContext;
 use crate::api::{
     KeyRange, KeyValue, Op, OpResponse, Order, RangeResponse, ReservedKey, SortBy, Store,
 };
+use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
 
 /// The factor by which the page size grows while a read finds no entry. The first page has
 /// one key, which is enough if the directory contains only entries.

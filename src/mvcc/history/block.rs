@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::hint::black_box;
 use std::ops::Range;
 
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 use crate::mvcc::record::{Position, Record};
 
 /// The holes of a block are closed when it has this many slots for each record.

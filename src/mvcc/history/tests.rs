@@ -1,7 +1,7 @@
 //! Unit tests of `history.rs`.
 
 use super::*;
-use crate::ids::{LeaseId, Revision};
+use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::record::RecordFields;
 
 fn record(main: u64) -> Record {

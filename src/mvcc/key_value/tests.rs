@@ -51,7 +51,7 @@ fn encoded(kv: &KeyValue) -> Bytes {
 }
 
 fn decoded(bytes: Bytes) -> Result<KeyValue, Malformed> {
-    crate::codec::decode_all(ByteReader::new(bytes), "kv")
+    crate::base::codec::decode_all(ByteReader::new(bytes), "kv")
 }
 
 #[test]

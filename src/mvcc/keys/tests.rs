@@ -1,7 +1,7 @@
 //! Unit tests of `keys.rs`.
 
 use super::*;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 use proptest::prelude::*;
 
 /// SEL-1

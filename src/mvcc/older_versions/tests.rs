@@ -3,10 +3,10 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::ids::{LeaseId, Revision};
+use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::leaf::LEAF_SLOTS;
 use crate::mvcc::record::{RecordFields, RecordPages};
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 fn record(main: u64) -> Record {
     let position = (Revision::new(main), 0);

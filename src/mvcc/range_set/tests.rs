@@ -4,8 +4,8 @@ use bytes::BytesMut;
 use proptest::prelude::*;
 
 use super::*;
-use crate::codec::decode_all;
-use crate::test_effort::proptest_cases;
+use crate::base::codec::decode_all;
+use crate::testing::effort::proptest_cases;
 
 /// Returns all keys of up to three bytes from 0 to 2.
 ///

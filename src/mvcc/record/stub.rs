@@ -7,8 +7,8 @@ use super::{
     MAX_PINNED_VALUE_BYTES, NUMBERS_AT, Position, Record, RecordTag, STUB_FLAG, STUB_TAIL_BYTES,
     SUB, TAG_AT, decode_numbers,
 };
-use crate::codec::{checksum, put_len};
-use crate::ids::Revision;
+use crate::base::codec::{checksum, put_len};
+use crate::base::ids::Revision;
 
 impl Record {
     pub fn is_stub(&self) -> bool {

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 fn record(create: u64, main: u64, version: u64) -> Record {
     let position = (Revision::new(main), 7);

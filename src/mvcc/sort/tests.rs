@@ -3,9 +3,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 use crate::mvcc::record::RecordPages;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 proptest! {
     #![proptest_config(proptest_cases(256))]

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::codec::{ByteReader, Encode, byte_strings, decode_all, put_bytes};
+use crate::base::codec::{ByteReader, Encode, byte_strings, decode_all, put_bytes};
 
 /// Compares encoded samples with a file. `UPDATE_GOLDENFILES=1` writes the file.
 #[expect(clippy::disallowed_methods, reason = "reads and writes the repository's own files")]

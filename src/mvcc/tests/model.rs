@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::Result;
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
 use crate::mvcc::record::{RecordFields, RecordPages};
 use crate::mvcc::{

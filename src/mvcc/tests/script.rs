@@ -27,8 +27,8 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Command, Context};
 
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::Error;
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyRange;
 use crate::mvcc::{
     GcLimits, KeyValue, Mvcc, MvccReader, Order, Query, RangePage, Record, RecordPages,

@@ -10,12 +10,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use proptest::prelude::*;
 
 use super::*;
-use crate::ids::{LeaseId, Revision};
+use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::index::{KeyIndex, WalkRange};
 use crate::mvcc::record::{Record, RecordFields, RecordPages};
 use crate::mvcc::tests::StopOnDrop;
 use crate::mvcc::{GcLimits, KeyRange, Mvcc, Query};
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 /// The number of different keys: enough for several inner nodes.
 const KEYS: u32 = 12_000;

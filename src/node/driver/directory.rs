@@ -4,14 +4,14 @@ use std::path::Path;
 
 use super::disk_io::{snapshot_file, snapshot_head, snapshot_sections};
 use super::recovery::StateRecovery;
-use crate::entry::{HardState, Section};
+use crate::base::entry::{HardState, Section};
+use crate::base::vfs::Vfs;
+use crate::cluster::members::{CreatedMember, MemberPlan, OldFiles};
 use crate::error::Result;
-use crate::replication::members::{CreatedMember, MemberPlan, OldFiles};
 use crate::state_machine::{MachineLimits, StateMachine, StateSnapshot, decode_sections};
 use crate::storage::{
     self, Bootstrap, InitialSnapshot, LockedDirs, SnapshotFileId, SnapshotHeader, Wal,
 };
-use crate::vfs::Vfs;
 
 /// Returns the first state of a founder. This reads its backup, and changes no file.
 pub(super) fn first_state(vfs: &dyn Vfs, plan: &MemberPlan) -> Result<Option<StateMachine>> {

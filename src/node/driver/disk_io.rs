@@ -8,18 +8,18 @@
 use std::sync::Arc;
 
 use super::SnapshotWorker;
+use crate::base::entry::{Entry, HardState, Section};
+use crate::base::ids::Index;
+use crate::base::sync::Mutex;
+use crate::cluster::io::{Input, LogWrite, SnapshotFile};
 use crate::config::Config;
-use crate::entry::{Entry, HardState, Section};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Index;
 use crate::mvcc::ValueFiles;
-use crate::replication::io::{Input, LogWrite, SnapshotFile};
 use crate::state_machine::StateSnapshot;
 use crate::storage::{
     DirLock, IncomingSnapshot, LockedDirs, LogRoom, RecordList, SnapshotHeader, SnapshotInfo,
     SnapshotStore, Wal, WalStats, unless_exhausted,
 };
-use crate::sync::Mutex;
 
 /// The maximum number of queued snapshot jobs. The core normally stays far below it.
 pub const MAX_SNAPSHOT_JOBS: usize = 1024;

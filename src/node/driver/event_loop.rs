@@ -6,22 +6,22 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::agent::{StageTimes, Timers};
-use crate::application_code::contain_panics;
-use crate::backend::{Limits, Lookup, MAX_NAMED_LEASES, Request};
-use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
-use crate::lifecycle::{CoreStatus, NodeCore};
-use crate::managed_lease::{LeaseState, ManagedLease};
-use crate::mvcc::MissingValues;
+use crate::base::application_code::contain_panics;
+use crate::base::ids::Revision;
+use crate::base::time::Instant;
+use crate::cluster::io::{Input, Output, RequestId, Response};
+use crate::cluster::lifecycle::{Core, CoreStatus};
+use crate::cluster::members::{FoundRequest, MemberInput};
 #[cfg(any(test, feature = "internals"))]
-use crate::replication::inspect::BoundedSize;
-use crate::replication::io::{Input, Output, RequestId, Response};
-use crate::replication::members::{FoundRequest, MemberInput};
+use crate::cluster::replication::inspect::BoundedSize;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::MissingValues;
+use crate::requests::{LeaseState, ManagedLease};
+use crate::requests::{Limits, Lookup, MAX_NAMED_LEASES, Request};
+use crate::requests::{StageTimes, Timers};
 use crate::state_machine::{
     Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange,
 };
-use crate::time::Instant;
 
 use super::job_waiters::JobWaiters;
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
@@ -36,7 +36,7 @@ const KEPT_ENVELOPES: usize = 4_096;
 
 /// The core and the requests that wait for its responses.
 pub struct Driver {
-    pub core: NodeCore,
+    pub core: Core,
     /// The requests that the core has received. Their payloads are empty.
     pending_requests: Vec<Option<PendingRequest>>,
     /// The indexes of unused slots in `pending_requests`.
@@ -79,7 +79,7 @@ pub struct Responses {
 }
 
 impl Driver {
-    pub fn new(core: NodeCore, limits: Limits) -> Self {
+    pub fn new(core: Core, limits: Limits) -> Self {
         Self {
             write_queue: WriteQueue::new(limits),
             core,
@@ -115,7 +115,7 @@ impl Driver {
         self.core.garbage_collector().assist();
         mailbox.take_all(&mut self.batch);
         // Read the clock after taking the input: `now` must not be earlier than any input (see
-        // `NodeCore::handle`).
+        // `Core::handle`).
         let now = read_clock();
         self.slow.clock.advance(now);
         // Process reports of durable writes first, then messages from peers, then new requests.
@@ -450,7 +450,7 @@ impl Driver {
 }
 
 /// Reads what a lookup requests from the state of this member.
-fn look_up(core: &NodeCore, request: &Request) -> Result<Response> {
+fn look_up(core: &Core, request: &Request) -> Result<Response> {
     let Request::Lookup(lookup) = request else {
         return Ok(Response::Members(Box::new(core.member_list())));
     };

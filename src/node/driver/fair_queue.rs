@@ -6,7 +6,7 @@ use std::collections::BinaryHeap;
 use bytes::Bytes;
 
 use super::mailbox::PendingRequest;
-use crate::vec_map::VecMap;
+use crate::base::vec_map::VecMap;
 
 /// Flows without waiting writes are removed only above this number.
 const MIN_FLOWS: usize = 64;

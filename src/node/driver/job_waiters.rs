@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::backend::ResponseSender;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::time::Instant;
 #[cfg(any(test, feature = "internals"))]
-use crate::replication::inspect::BoundedSize;
+use crate::cluster::replication::inspect::BoundedSize;
+use crate::error::{Error, ErrorKind, Result};
+use crate::requests::ResponseSender;
 use crate::state_machine::queue::JobIndex;
-use crate::time::Instant;
 
 /// The maximum size of all waiters. The last one can exceed it.
 const MAX_BYTES: usize = 64 << 20;

@@ -12,18 +12,18 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::write_queue::{SMALL_WRITE_BYTES, is_release};
-use crate::agent::StageMark;
-use crate::backend::{Lookup, Request, ResponseSender, Submission};
-use crate::entry::EntryPages;
-use crate::error::{Error, ErrorKind, Result};
-use crate::replication::envelope::Envelope;
+use crate::base::entry::EntryPages;
+use crate::base::sync::Mutex;
+use crate::base::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
+use crate::base::time::Instant;
+use crate::cluster::envelope::Envelope;
+use crate::cluster::io::Input;
 #[cfg(any(test, feature = "internals"))]
-use crate::replication::inspect::BoundedSize;
-use crate::replication::io::Input;
+use crate::cluster::replication::inspect::BoundedSize;
+use crate::error::{Error, ErrorKind, Result};
+use crate::requests::StageMark;
+use crate::requests::{Lookup, Request, ResponseSender, Submission};
 use crate::state_machine::Command;
-use crate::sync::Mutex;
-use crate::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
-use crate::time::Instant;
 
 /// The number of [`Mailbox::is_busy`] calls for which the node counts as busy after a request.
 ///

@@ -1,4 +1,4 @@
-//! A cluster member without threads: the parts that run a replica (`replication/`).
+//! A cluster member without threads: the parts that run a replica (`cluster/replication/`).
 //!
 //! ```text
 //!   requests ──┐

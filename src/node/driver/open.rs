@@ -3,21 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backend::Limits;
+use crate::base::entry::SnapshotMetadata;
+use crate::base::ids::ClusterId;
+use crate::base::time::Instant;
+use crate::base::vfs::Disk;
+use crate::cluster::envelope::EnvelopeAddress;
+use crate::cluster::lifecycle::{Core, DirectoryState, RecoveredMember, SearchCause};
+use crate::cluster::members::{MemberPlan, SecretSeed};
+use crate::cluster::replication::{MemberIdentity, ReplicaSettings};
+use crate::cluster::replication::{RetentionPolicy, StoredLog};
 use crate::config::Config;
-use crate::entry::SnapshotMetadata;
 use crate::error::{Error, Result};
-use crate::ids::ClusterId;
-use crate::lifecycle::{DirectoryState, NodeCore, RecoveredNode, SearchCause};
-use crate::replication::envelope::EnvelopeAddress;
-use crate::replication::members::{MemberPlan, SecretSeed};
-use crate::replication::{NodeIdentity, ReplicaSettings, RetentionPolicy, StoredLog};
+use crate::requests::Limits;
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
 use crate::storage::{
     DirLock, LockedDirs, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions,
 };
-use crate::time::Instant;
-use crate::vfs::Disk;
 
 use super::SnapshotWorker;
 use super::directory::{create_member, first_state};
@@ -100,8 +101,8 @@ pub fn open(
     let has_healed = dirs.has_healed()?;
     let damages = dirs.snapshots.broken_count();
     let directory = DirectoryState { cause, has_healed, damages };
-    let recovered = RecoveredNode { identity, cluster, machine, log, directory, seed };
-    let core = NodeCore::new(settings, recovered, now)?;
+    let recovered = RecoveredMember { identity, cluster, machine, log, directory, seed };
+    let core = Core::new(settings, recovered, now)?;
     report_open(config, &core, storage.as_ref());
     #[cfg(any(test, feature = "internals"))]
     let was_truncated = storage.as_ref().is_some_and(|storage| storage.truncated.is_some());
@@ -176,14 +177,14 @@ fn recovered_member(
     seed: SecretSeed,
     recovery: StateRecovery,
     storage: &mut OpenedStorage,
-) -> Result<(NodeIdentity, StateMachine, Option<StoredLog>)> {
+) -> Result<(MemberIdentity, StateMachine, Option<StoredLog>)> {
     let StateRecovery { machine, newest, applied_bytes, .. } = recovery;
     let owner = storage.identity;
     let count = u32::try_from(owner.boot).map_err(|_| {
         Error::corrupt(format!("the boot count is too high: {} (limit {})", owner.boot, u32::MAX))
     })?;
     let identity =
-        NodeIdentity { node: owner.node, incarnation: owner.incarnation, boot: seed.boot(count) };
+        MemberIdentity { node: owner.node, incarnation: owner.incarnation, boot: seed.boot(count) };
     let (index, term) = machine.applied();
     let log = StoredLog {
         hard_state: storage.hard_state,
@@ -195,7 +196,7 @@ fn recovered_member(
     Ok((identity, machine, Some(log)))
 }
 
-fn report_open(config: &Config, core: &NodeCore, storage: Option<&OpenedStorage>) {
+fn report_open(config: &Config, core: &Core, storage: Option<&OpenedStorage>) {
     let EnvelopeAddress { cluster, node: id, .. } = *core.address();
     let member = &*config.name;
     let dir = config.data_dir.display();

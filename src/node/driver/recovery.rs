@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use crate::entry::{ConfState, Entry, EntryKind};
+use crate::base::entry::{ConfState, Entry, EntryKind};
+use crate::base::ids::{BootId, ClusterId, NodeId};
 use crate::error::{Error, Result};
-use crate::ids::{BootId, ClusterId, NodeId};
 use crate::state_machine::{Genesis, MachineLimits, StateMachine, encoded_raise};
 use crate::storage::{HistoryStore, SnapshotHeader, SnapshotReader, StateReceiver};
 

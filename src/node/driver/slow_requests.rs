@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::mailbox::{PendingRequest, needs_quorum};
-use crate::agent::{SlowCallLog, StageClock, StageTimes, WaitStage};
-use crate::application_code::log_event;
-use crate::backend::{Lookup, Request, Response};
-use crate::lifecycle::NodeCore;
-use crate::time::Instant;
+use crate::base::application_code::log_event;
+use crate::base::time::Instant;
+use crate::cluster::lifecycle::Core;
+use crate::requests::{Lookup, Request, Response};
+use crate::requests::{SlowCallLog, StageClock, StageTimes, WaitStage};
 
 pub(super) struct SlowRequests {
     pub(super) clock: StageClock,
@@ -30,7 +30,7 @@ impl SlowRequests {
     pub(super) fn end_iteration(
         &mut self,
         now: Instant,
-        core: &NodeCore,
+        core: &Core,
         responses: &mut [(PendingRequest, Response)],
     ) {
         self.clock.stage = core.wait_stage();

@@ -6,12 +6,12 @@ use super::directory::{create_member, first_state};
 use super::disk_io::{
     AMPLE_MARGINS, SharedWal, Staging, snapshot_file, snapshot_head, snapshot_sections,
 };
+use crate::cluster::envelope::MAX_FETCHED_RECORDS;
+use crate::cluster::io::{Input, Output, RecordsRead, SnapshotFile};
+use crate::cluster::members::{MemberInput, MemberPlan};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::PinnedHistory;
-use crate::replication::envelope::MAX_FETCHED_RECORDS;
-use crate::replication::io::{Input, Output, RecordsRead, SnapshotFile};
-use crate::replication::members::{MemberInput, MemberPlan};
 use crate::state_machine::{StateMachine, StateSnapshot};
 use crate::storage::{
     CatchUp, IncomingSnapshot, LockedDirs, RecordList, SnapshotFileId, SnapshotStore,
@@ -149,7 +149,7 @@ impl SnapshotWorker {
     #[cfg(any(test, feature = "internals"))]
     pub fn listed_files(&self) -> Option<Vec<u64>> {
         let listed = self.snapshots.listed_files().ok().filter(|_| self.catch_up.is_none())?;
-        Some(listed.iter().flat_map(crate::vec_map::VecMap::keys).copied().collect())
+        Some(listed.iter().flat_map(crate::base::vec_map::VecMap::keys).copied().collect())
     }
 
     fn create_member(&mut self, plan: &MemberPlan) -> Result<Input> {

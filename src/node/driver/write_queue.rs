@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use super::fair_queue::{FairQueue, FlowId, WriteBacklog};
 use super::mailbox::PendingRequest;
-use crate::agent::Deadlines;
-use crate::backend::{Limits, Request, Response, quota};
-use crate::entry::EntryPages;
+use crate::base::entry::EntryPages;
+use crate::base::send_window::SendWindow;
+use crate::base::time::Instant;
+use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
-use crate::lifecycle::NodeCore;
-use crate::send_window::SendWindow;
+use crate::requests::Deadlines;
+use crate::requests::{Limits, Request, Response, quota};
 use crate::state_machine::{Command, STEP_COST, StateMachine, decode_unstamped, write_cost};
-use crate::time::Instant;
 
 /// The cost up to which a write is small, like the release of a lock.
 pub(super) const SMALL_WRITE_BYTES: usize = 4 << 10;
@@ -230,7 +230,7 @@ impl WriteQueue {
     }
 
     /// Fails the writes whose deadline has passed. Runs before each iteration.
-    pub(super) fn expire(&mut self, now: Instant, core: &NodeCore) {
+    pub(super) fn expire(&mut self, now: Instant, core: &Core) {
         for queue in [&mut self.small, &mut self.medium] {
             queue.window.advance(now, self.limits.election_timeout);
         }

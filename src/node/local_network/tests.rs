@@ -1,8 +1,8 @@
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use super::*;
+use crate::base::ids::ClusterId;
 use crate::error::Result;
-use crate::ids::ClusterId;
 use crate::transport::{EnvelopeReceiver, SharedIds};
 
 const A: NodeId = NodeId::new(1);

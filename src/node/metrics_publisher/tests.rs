@@ -10,9 +10,11 @@ use metrics::{Counter, Gauge, Histogram, KeyName, SharedString, Unit};
 use self::recorder::TextRecorder;
 use super::*;
 use crate::api::Store;
-use crate::backend::{Backend, LocalData};
+use crate::client::metrics_publisher::{CLIENTS, CLIENTS_DESCRIPTION, ClientGauge};
 use crate::config::Config;
 use crate::node::{LocalNetwork, Node};
+use crate::requests::ConnectionState;
+use crate::requests::{Backend, LocalData};
 
 const PAGE: &str = include_str!("../../../docs/reference/metrics.md");
 
@@ -137,7 +139,7 @@ fn a_client_counts_in_the_gauge_of_its_state() {
     metrics::with_local_recorder(&recorder, || {
         let mut gauge = ClientGauge::default();
         let start = Instant::default();
-        let since = crate::node::clock::NodeClock::start().system_time(start);
+        let since = crate::base::clock::MonotonicClock::start().system_time(start);
         let refused = ConnectionState::Refused { since, reason: String::new() };
         gauge.publish_if_due(start, || ConnectionState::Connected);
         gauge.publish_if_due(start.after(INTERVAL), || refused);

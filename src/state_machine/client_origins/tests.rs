@@ -1,7 +1,7 @@
 //! Unit tests of `client_origins.rs`. The script `clients` tests the writes of clients.
 
 use super::*;
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 
 fn stamp(name: &'static str, origin: usize, sequence: u64) -> ClientStamp {
     let origin = Index::new(origin as u64);

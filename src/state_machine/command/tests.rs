@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::format::{Format, FormatRange};
+use crate::base::format::{Format, FormatRange};
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
 use crate::state_machine::KeyIdentity;
@@ -9,7 +9,7 @@ use crate::state_machine::queue::{ClaimRef, JobChange, NewJob, RetryPolicy};
 use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget};
 use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand};
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 fn origin() -> Origin {
     Origin {

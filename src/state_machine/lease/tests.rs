@@ -8,15 +8,15 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::entry::{Entry, EntryKind};
-use crate::ids::{BootId, Incarnation, Index, NodeId, Revision};
+use crate::base::entry::{Entry, EntryKind};
+use crate::base::ids::{BootId, Incarnation, Index, NodeId, Revision};
 use crate::mvcc::KeyRange;
 use crate::state_machine::tests::genesis;
 use crate::state_machine::txn::{DeleteCommand, PutCommand};
 use crate::state_machine::{
     Command, CommandResponse, MAX_CHANGES, Origin, StateMachine, set_origin,
 };
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 /// A state machine that applies each command as a new proposal.
 struct LeaseTester {

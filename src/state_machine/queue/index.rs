@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
-use crate::ids::LeaseId;
+use crate::base::ids::LeaseId;
 use crate::mvcc::KeyValue;
 
 /// Ids or keys, in the order of a `K`.

@@ -39,9 +39,9 @@ pub use self::record::{JobKey, JobPart, JobRecord, JobState, RetryPolicy};
 pub(super) use self::step::{JobContext, JobStep, JobValidator};
 use super::lease::MAX_TTL_MS;
 use super::reserved::ReservedKind;
-use crate::codec::impl_encode;
+use crate::base::codec::impl_encode;
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::KeyValue;
 
 /// The maximum length of the directory of a queue, which includes its scope and its name.

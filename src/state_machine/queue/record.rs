@@ -9,8 +9,8 @@
 use bytes::{Bytes, BytesMut};
 use twox_hash::XxHash3_64;
 
-use crate::codec::{ByteReader, Encode, decode_all, impl_encode};
-use crate::ids::Revision;
+use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
+use crate::base::ids::Revision;
 use crate::mvcc::{KeyValue, MAX_PINNED_VALUE_BYTES};
 use crate::state_machine::reserved::ReservedKind;
 

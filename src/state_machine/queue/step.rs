@@ -10,7 +10,7 @@ use super::{
     CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobOutcome, NewJob,
     VALUE_LOST, generated_id,
 };
-use crate::ids::{LeaseId, Revision};
+use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, MvccView, Query};
 use crate::state_machine::Rejection;
 use crate::state_machine::unfinished::ChangeStep;

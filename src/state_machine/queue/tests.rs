@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::record::JobOrder;
 use super::*;
-use crate::entry::{Entry, EntryKind};
-use crate::ids::{BootId, Incarnation, NodeId};
+use crate::base::entry::{Entry, EntryKind};
+use crate::base::ids::{BootId, Incarnation, NodeId};
 use crate::mvcc::{KeyRange, MAX_PINNED_VALUE_BYTES, Query};
 use crate::state_machine::clock::MAX_CLOCK_MS;
 use crate::state_machine::tests::genesis;
@@ -15,7 +15,7 @@ use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand
 use crate::state_machine::{
     Command, CommandResponse, MachineLimits, Origin, StateMachine, decode_command, set_origin,
 };
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 const LEASE: LeaseId = LeaseId::new(7);
 

@@ -5,7 +5,7 @@ use bytes::BytesMut;
 use super::*;
 use crate::mvcc::{Query, RangeSet, STEP_KEYS};
 use crate::state_machine::lease::LeaseFilter;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 /// The id of the origin that [`machine_with_client`] opens.
 const ORIGIN: Index = Index::new(2);

@@ -12,7 +12,7 @@ use std::error::Error;
 use bytes::Bytes;
 use goldenscript::ArgumentConsumer;
 
-use crate::ids::Index;
+use crate::base::ids::Index;
 use crate::mvcc::{KeyRange, RangeSet};
 use crate::state_machine::{ClientStamp, Restriction};
 

@@ -50,8 +50,8 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context};
 
 use super::{genesis, member_ids, restriction_parser};
-use crate::format::FormatRange;
-use crate::ids::{BootId, Incarnation, Index, LeaseId, Revision};
+use crate::base::format::FormatRange;
+use crate::base::ids::{BootId, Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::tests::script::number;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader, Query};
 use crate::state_machine::MemberChange;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::mvcc::{LongRead, Order, Query, SortBy};
 use crate::state_machine::txn::{OpCommandResponse, RangeReads};
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 /// Applies a proposal, and continues it until it is complete.
 fn apply_in_steps(machine: &mut StateMachine, proposal: &Proposal) -> CommandResponse {

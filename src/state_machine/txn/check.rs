@@ -6,8 +6,8 @@ use std::ops::Bound::{Included, Unbounded};
 use super::{
     CompareCondition, DeleteCommand, MAX_DEPTH, MAX_ITEMS, OpCommand, PutCommand, TxnCommand,
 };
+use crate::base::ids::LeaseId;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::LeaseId;
 use crate::mvcc::KeyRange;
 use crate::state_machine::queue::{JobChange, JobCommand, check_plain_write};
 

@@ -4,7 +4,7 @@ use super::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
     TxnCommand,
 };
-use crate::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::mvcc::{KeyRange, Order, Query, RevisionBounds, SortBy};
 
 impl_encode!(struct PutCommand { key, value, lease, prev, ignore_value, ignore_lease });

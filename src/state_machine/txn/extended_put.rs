@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use super::PutCommand;
-use crate::codec::impl_encode;
-use crate::entry::Entry;
+use crate::base::codec::impl_encode;
+use crate::base::entry::Entry;
+use crate::base::ids::LeaseId;
 use crate::error::{Error, Result};
-use crate::ids::LeaseId;
 use crate::mvcc::Mvcc;
 use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::{LeaseTable, MAX_TTL_MS};

@@ -45,7 +45,7 @@ pub(super) use self::stub_values::StubValues;
 use bytes::Bytes;
 
 use super::queue::{JobCommand, JobOutcome};
-use crate::ids::{LeaseId, Revision};
+use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{DeferredRange, KeyRange, KeyValue, Query, RangePage};
 
 /// The maximum nesting depth of transactions. Each level takes a stack frame on every member.

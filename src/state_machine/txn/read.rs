@@ -4,8 +4,8 @@ use super::decide::{Decision, DecisionStep, PlanError};
 use super::{
     MAX_TXN_KEYS, OpCommand, OpCommandResponse, StubValues, TxnCommand, TxnCommandResponse,
 };
+use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Revision;
 use crate::mvcc::{
     DeferredRange, KeyValue, MvccView, NeedsValues, Query, RangePage, RangeScan, ReadError,
     ReadInSteps,

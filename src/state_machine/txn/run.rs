@@ -9,8 +9,8 @@ use super::{
     DeleteCommand, OpCommand, OpCommandResponse, PutCommand, StubValues, TxnCommand,
     TxnCommandResponse,
 };
+use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, ReadError};
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::queue::{JobContext, JobStep, JobValidator};

@@ -3,13 +3,13 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::ids::{Index, Term};
+use crate::base::ids::{Index, Term};
 use crate::mvcc::Mvcc;
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::queue::{JobContext, JobIndex};
 use crate::state_machine::unfinished::ChangeStep;
 use crate::state_machine::{AttributeTable, CommandResponse};
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 /// Generates one of a few keys, so that operations often use the same key.
 fn key() -> impl Strategy<Value = Bytes> {

@@ -10,9 +10,9 @@ use super::super::{
     Bootstrap, InitialSnapshot, OpenedStorage, StorageOptions, open_with_entries, read_in_turn,
 };
 use super::*;
-use crate::ids::{Incarnation, Index};
-use crate::simulated_disk::disk::{MemoryDisk, Plan};
-use crate::simulated_disk::rng::{Seed, SimRng};
+use crate::base::ids::{Incarnation, Index};
+use crate::testing::rng::{Seed, SimRng};
+use crate::testing::simulated_disk::{MemoryDisk, Plan};
 
 const CLUSTER: ClusterId = ClusterId::new(0xc1);
 const OLD: NodeId = NodeId::new(7);

@@ -13,7 +13,7 @@ use super::file::HistoryFile;
 use super::list::RecordList;
 use super::writer::HistoryWriter;
 use super::{HistoryFiles, SnapshotHeader, load, save};
-use crate::codec::byte_strings;
+use crate::base::codec::byte_strings;
 use crate::error::{Error, Result};
 use crate::mvcc::{
     Mvcc, PinnedHistory, Position, PositionCursor, PositionList, ReadPattern, Record, RecordPages,

@@ -13,8 +13,8 @@ use super::file::span_len;
 use super::format::intact_frame;
 use crate::error::{Error, Result};
 
-use crate::vec_map::{VecMap, VecSet};
-use crate::vfs::{OpenMode, Vfs, VfsFile};
+use crate::base::vec_map::{VecMap, VecSet};
+use crate::base::vfs::{OpenMode, Vfs, VfsFile};
 
 /// The maximum number of files that stay open. With files of full size, these have 8 GiB.
 const MAX_OPEN_FILES: usize = 128;
@@ -97,7 +97,7 @@ impl HistoryDir {
     }
 
     pub(super) fn free_bytes(&self) -> u64 {
-        crate::vfs::free_bytes(&*self.vfs, &self.dir)
+        crate::base::vfs::free_bytes(&*self.vfs, &self.dir)
     }
 
     /// Makes the names of all files durable.

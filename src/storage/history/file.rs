@@ -13,11 +13,11 @@ use super::directory::FileClaim;
 use super::format::{
     BLOCK_BYTES, FILE_HEADER_BYTES, GroupSpan, HistoryFileEntry, MAGIC, frame_items, intact_frame,
 };
-use crate::codec::ByteReader;
+use crate::base::codec::ByteReader;
+use crate::base::ids::Revision;
+use crate::base::vfs::VfsFile;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::mvcc::{FileDamage, Position, Record};
-use crate::vfs::VfsFile;
 
 /// Blocks are read with one call if at most this many other bytes are between them.
 const MAX_GAP_BYTES: u64 = 8 << 10;

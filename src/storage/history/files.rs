@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 
 use super::directory::HistoryDir;
 use super::file::{HistoryFile, RecordVisitor};
-use crate::codec::put_bytes;
+use crate::base::codec::put_bytes;
+use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::mvcc::{FileDamage, MvccReader, Position, ReadPattern, Record, ValueFiles};
 
 /// The history files of one snapshot.

@@ -16,7 +16,7 @@
 use std::ops::Range;
 
 use super::super::file_header::Magic;
-use crate::codec::{byte_strings, checksum, impl_encode};
+use crate::base::codec::{byte_strings, checksum, impl_encode};
 use crate::mvcc::Position;
 
 pub(super) const MAGIC: Magic = *b"QUORHIS\n";

@@ -4,10 +4,10 @@ use bytes::{Bytes, BytesMut};
 
 use super::HistoryFiles;
 use super::format::HistoryFileEntry;
-use crate::codec::{ByteReader, Encode, decode_all, impl_encode};
-use crate::entry::Section;
+use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
+use crate::base::entry::Section;
+use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::mvcc::{PinnedHistory, PositionList, ValueFiles};
 
 /// The kind of the sections with the files, which come first, and of those with the records.

@@ -11,9 +11,9 @@ use super::file::{BlockStart, HistoryFile};
 use super::format::{GroupSpan, HistoryFileEntry, block_length, frame_items, intact_frame};
 use super::list::RecordList;
 use super::{HistoryFiles, SnapshotHeader};
+use crate::base::vfs::VfsFile;
 use crate::error::{Error, Result};
 use crate::mvcc::{Mvcc, Position, PositionCursor, Record, RecordPages};
-use crate::vfs::VfsFile;
 
 /// Restores the store of a snapshot, with at most `budget` bytes of values in memory.
 ///

@@ -45,12 +45,12 @@ pub use self::list::{RecordList, skip_lists};
 pub use self::save::Pause;
 pub(super) use self::verify::ListedFiles;
 use super::{DirFormat, SnapshotHeader, SnapshotStore};
-use crate::entry::Section;
+use crate::base::entry::Section;
+use crate::base::ids::Revision;
+use crate::base::vec_map::VecMap;
+use crate::base::vfs::Vfs;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::mvcc::{Mvcc, PinnedHistory, Record, ValueFiles};
-use crate::vec_map::VecMap;
-use crate::vfs::Vfs;
 
 /// The history files of one node. Clones share the same state.
 #[derive(Clone)]

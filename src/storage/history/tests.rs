@@ -7,13 +7,13 @@ use proptest::prelude::*;
 
 use super::super::tests::{names_and_contents, open_in, test_header};
 use super::*;
+use crate::base::ids::LeaseId;
 use crate::error::Error;
-use crate::ids::LeaseId;
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::mvcc::{GcLimits, KeyRange, Position, ReadPattern};
-use crate::simulated_disk::disk::{MemoryDisk, Plan};
-use crate::simulated_disk::rng::{Seed, SimRng};
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
+use crate::testing::rng::{Seed, SimRng};
+use crate::testing::simulated_disk::{MemoryDisk, Plan};
 
 /// A store that takes snapshots, without a log or a state machine.
 struct SavedStore {
@@ -127,7 +127,7 @@ impl SavedStore {
             let records =
                 encode_records(Some(&*self.files()), &self.mvcc.reader(), &wanted, 2000).unwrap();
             catch_up.add(&records).unwrap();
-            Some(crate::codec::byte_strings(&records).count()).filter(|count| *count > 0)
+            Some(crate::base::codec::byte_strings(&records).count()).filter(|count| *count > 0)
         };
         (0..responses).map_while(respond).sum()
     }

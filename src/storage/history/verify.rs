@@ -11,12 +11,12 @@ use super::format::{
     FILE_HEADER_BYTES, GroupSpan, HistoryFileEntry, MAGIC, block_length, frame_items, intact_frame,
 };
 use super::{HistoryStore, list};
-use crate::codec::ByteReader;
-use crate::entry::Section;
+use crate::base::codec::ByteReader;
+use crate::base::entry::Section;
+use crate::base::ids::Revision;
+use crate::base::vec_map::VecMap;
 use crate::error::Result;
-use crate::ids::Revision;
 use crate::mvcc::{Record, RecordPages};
-use crate::vec_map::VecMap;
 
 /// The history files that snapshots list. Only a snapshot has the salt and the groups of a file.
 #[derive(Default)]

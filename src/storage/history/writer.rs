@@ -9,10 +9,10 @@ use super::format::{
     BLOCK_BYTES, FILE_BYTES, FILE_HEADER_BYTES, GROUP_BYTES, GroupSpan, HistoryFileEntry, MAGIC,
     begin_frame, seal_frame,
 };
-use crate::codec::put_len;
+use crate::base::codec::put_len;
+use crate::base::vfs::VfsFile;
 use crate::error::Result;
 use crate::mvcc::{Position, Record};
-use crate::vfs::VfsFile;
 
 /// A file is synced after this many groups. A sync of the log on the same disk then waits for at
 /// most these bytes, not for the whole file.

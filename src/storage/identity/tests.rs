@@ -4,8 +4,8 @@ use super::*;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use crate::simulated_disk::disk::MemoryDisk;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
+use crate::testing::simulated_disk::MemoryDisk;
 
 proptest! {
     #![proptest_config(proptest_cases(256))]

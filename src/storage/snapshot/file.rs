@@ -20,12 +20,12 @@ use twox_hash::XxHash3_64;
 use super::super::file_header::{self, Magic};
 use super::super::snapshot_metadata::{put_metadata, read_metadata};
 use super::super::{corrupt_error, io_context};
-use crate::codec::{ByteReader, Malformed, checksum, put_len};
-use crate::entry::{Section, SnapshotMetadata};
+use crate::base::codec::{ByteReader, Malformed, checksum, put_len};
+use crate::base::entry::{Section, SnapshotMetadata};
+use crate::base::format::Format;
+use crate::base::ids::{ClusterId, Revision};
+use crate::base::vfs::VfsFile;
 use crate::error::{Error, Result};
-use crate::format::Format;
-use crate::ids::{ClusterId, Revision};
-use crate::vfs::VfsFile;
 
 const MAGIC: Magic = *b"QUORSNP\n";
 const PROLOGUE_BYTES: usize = 24;

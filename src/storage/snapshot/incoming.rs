@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use super::super::{corrupt_error, io_context};
 use super::{SnapshotDigest, SnapshotDir, SnapshotHeader, SnapshotInfo, SnapshotReader, file};
-use crate::entry::{LogPosition, Section};
+use crate::base::entry::{LogPosition, Section};
+use crate::base::ids::{Index, Term};
+use crate::base::vfs::{OpenMode, VfsFile};
 use crate::error::{Error, Result};
-use crate::ids::{Index, Term};
-use crate::vfs::{OpenMode, VfsFile};
 
 /// The file to receive, as the sender announced it. `finish` checks the content against this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -43,12 +43,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{HistoryStore, StateReceiver, corrupt_error, io_context, io_error, list};
-use crate::entry::{LogPosition, Section, SnapshotMetadata};
+use crate::base::entry::{LogPosition, Section, SnapshotMetadata};
+use crate::base::format::Format;
+use crate::base::ids::{ClusterId, Index, Term};
+use crate::base::vec_map::{VecMap, VecSet};
+use crate::base::vfs::{OpenMode, Vfs, parent_dir};
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::Format;
-use crate::ids::{ClusterId, Index, Term};
-use crate::vec_map::{VecMap, VecSet};
-use crate::vfs::{OpenMode, Vfs, parent_dir};
 use file::SnapshotDigest;
 pub(super) use file::is_other_kind;
 pub use file::{SnapshotHeader, SnapshotReader, encode as encode_snapshot};

@@ -5,10 +5,10 @@ use proptest::prelude::*;
 
 use super::super::tests::{open_in, sections, test_header};
 use super::*;
-use crate::simulated_disk::disk::MemoryDisk;
-use crate::simulated_disk::disk::Plan;
-use crate::simulated_disk::rng::{Seed, SimRng};
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
+use crate::testing::rng::{Seed, SimRng};
+use crate::testing::simulated_disk::MemoryDisk;
+use crate::testing::simulated_disk::Plan;
 
 /// Reads a file with these bytes as a snapshot, to its end.
 fn read(bytes: &[u8]) -> Result<(SnapshotHeader, Vec<Section>)> {

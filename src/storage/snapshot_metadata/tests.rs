@@ -1,9 +1,9 @@
 //! Unit tests of `snapshot_metadata.rs`.
 
 use super::*;
-use crate::entry::ConfState;
-use crate::ids::NodeId;
-use crate::test_effort::proptest_cases;
+use crate::base::entry::ConfState;
+use crate::base::ids::NodeId;
+use crate::testing::effort::proptest_cases;
 use bytes::Bytes;
 use proptest::prelude::*;
 

@@ -8,10 +8,10 @@ use bytes::Bytes;
 
 use super::super::{corrupt_error, io_error, is_data_file};
 use super::ReadOnlyVfs;
+use crate::base::ids::Revision;
+use crate::base::vfs::VfsFile;
 use crate::error::{Error, Result};
-use crate::ids::Revision;
 use crate::storage::identity::IDENTITY_FILE;
-use crate::vfs::VfsFile;
 
 /// A damaged place in a data directory or a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]

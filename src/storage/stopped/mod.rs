@@ -24,11 +24,11 @@ use super::{
     Identity, SNAPSHOT_DIR, SnapshotHeader, SnapshotMatch, SnapshotReader, SnapshotStore,
     corrupt_error, io_context, io_error, is_data_file, list, lock, match_snapshot, snapshot,
 };
-use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
+use crate::base::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
+use crate::base::ids::{ClusterId, Index};
+use crate::base::vec_map::VecSet;
+use crate::base::vfs::{OpenMode, Vfs, VfsLock};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{ClusterId, Index};
-use crate::vec_map::VecSet;
-use crate::vfs::{OpenMode, Vfs, VfsLock};
 
 /// The directories of a stopped member. No node can open them while this value exists.
 pub struct StoppedDirs {

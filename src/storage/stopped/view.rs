@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::vfs::{OpenMode, Vfs, VfsFile, VfsLock};
+use crate::base::vfs::{OpenMode, Vfs, VfsFile, VfsLock};
 
 /// Receives the number of bytes of each read.
 pub type ReadCounter = Arc<dyn Fn(usize) + Send + Sync>;

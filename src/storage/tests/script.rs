@@ -25,11 +25,11 @@ use std::str::FromStr;
 use goldenscript::{ArgumentConsumer, Command, Context};
 
 use super::{entry, open_in, options, sections, test_bootstrap, test_header, test_metadata};
-use crate::ids::Term;
-use crate::simulated_disk::disk::{MemoryDisk, Plan};
-use crate::simulated_disk::rng::{Seed, SimRng};
+use crate::base::ids::Term;
 use crate::storage::open_with_entries as open;
 use crate::storage::*;
+use crate::testing::rng::{Seed, SimRng};
+use crate::testing::simulated_disk::{MemoryDisk, Plan};
 
 type StorageScriptResult<T = String> = std::result::Result<T, Box<dyn StdError>>;
 

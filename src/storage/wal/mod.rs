@@ -67,7 +67,7 @@
 //! # Scope
 //!
 //! The log has no thread: it runs on the thread that calls [`Wal`]. It has no cache either:
-//! `replication/` keeps the entries that it needs in memory.
+//! `cluster/replication/` keeps the entries that it needs in memory.
 
 mod record;
 mod recover;
@@ -83,10 +83,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::{Identity, io_context, unless_exhausted};
-use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
+use crate::base::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
+use crate::base::ids::Index;
+use crate::base::vfs::{Vfs, free_bytes};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::Index;
-use crate::vfs::{Vfs, free_bytes};
 pub(super) use record::LogStart;
 pub(super) use recover::{RecoveredLog, UnreadLog, list, recover, recover_prefix};
 pub use segment::LogRoom;

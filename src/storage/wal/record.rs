@@ -15,9 +15,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::super::sector::SectorWriter;
 use super::super::snapshot_metadata::{put_metadata, read_metadata};
-use crate::codec::{ByteReader, Malformed, checksum, put_len};
-use crate::entry::{Entry, EntryKind, HardState, LogPosition, SnapshotMetadata};
-use crate::ids::{Index, NodeId, Term};
+use crate::base::codec::{ByteReader, Malformed, checksum, put_len};
+use crate::base::entry::{Entry, EntryKind, HardState, LogPosition, SnapshotMetadata};
+use crate::base::ids::{Index, NodeId, Term};
 
 pub(super) const RECORD_HEADER_BYTES: usize = 28;
 const COVERED_BYTES: usize = 24;

@@ -27,10 +27,10 @@ use super::scan::{ScannedSegment, SegmentScanner};
 use super::segment::{self, ClosedSegment, SegmentHeader};
 use super::tail::IntactTail;
 use super::terms::EntryTerms;
-use crate::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
+use crate::base::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
+use crate::base::ids::{COUNTER_LIMIT, Index, NodeId, Term};
+use crate::base::vfs::{OpenMode, Vfs};
 use crate::error::{Error, Result};
-use crate::ids::{COUNTER_LIMIT, Index, NodeId, Term};
-use crate::vfs::{OpenMode, Vfs};
 
 /// The log as it was read from the disk.
 #[derive(Debug)]

@@ -25,9 +25,9 @@ use super::super::{TruncatedTail, corrupt_error, io_context};
 use super::record::{self, RECORD_HEADER_BYTES, WalRecord};
 use super::segment::{ClosedSegment, RECORDS_OFFSET, SegmentHeader, rewrite_last_sector};
 use super::tail::IntactTail;
+use crate::base::ids::Index;
+use crate::base::vfs::{OpenMode, Vfs, VfsFile};
 use crate::error::Result;
-use crate::ids::Index;
-use crate::vfs::{OpenMode, Vfs, VfsFile};
 
 /// The number of bytes per read.
 const WINDOW_BYTES: usize = 256 << 10;

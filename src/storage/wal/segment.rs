@@ -18,12 +18,12 @@ use super::super::file_header::{self, Magic};
 use super::super::sector::{self, SECTOR_BYTES, Sector, SectorOwner, SectorWriter};
 use super::super::{Identity, corrupt_error, io_context, io_error};
 use super::{WalConfig, WalState, record};
-use crate::codec::{ByteReader, Malformed, checksum};
-use crate::entry::{Entry, LogPosition};
+use crate::base::codec::{ByteReader, Malformed, checksum};
+use crate::base::entry::{Entry, LogPosition};
+use crate::base::format::Format;
+use crate::base::ids::{COUNTER_LIMIT, ClusterId, Incarnation, Index, NodeId, Term};
+use crate::base::vfs::{OpenMode, Vfs, VfsFile};
 use crate::error::{Error, ErrorKind, Result};
-use crate::format::Format;
-use crate::ids::{COUNTER_LIMIT, ClusterId, Incarnation, Index, NodeId, Term};
-use crate::vfs::{OpenMode, Vfs, VfsFile};
 
 /// The offset of the first record. The header is in an earlier page, so syncs do not rewrite it.
 pub(super) const RECORDS_OFFSET: u64 = 4096;

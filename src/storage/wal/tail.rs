@@ -15,9 +15,9 @@ use super::super::sector::{self, CONTENT_BYTES, SECTOR_BYTES, Sector, SectorStat
 use super::super::stopped::is_damage;
 use super::record::{self, ALIGN_BYTES, WalRecord};
 use super::segment::{self, RECORDS_OFFSET, SegmentHeader};
-use crate::entry::LogPosition;
+use crate::base::entry::LogPosition;
+use crate::base::vfs::{OpenMode, Vfs, VfsFile};
 use crate::error::Result;
-use crate::vfs::{OpenMode, Vfs, VfsFile};
 
 /// The number of bytes per read. It is small, because a failed read loses all of them.
 const WINDOW_BYTES: usize = 4096;
@@ -155,8 +155,8 @@ fn content_position(offset: u64) -> u64 {
 mod tests {
     use super::super::super::sector::{SectorOwner, SectorWriter};
     use super::*;
-    use crate::entry::{Entry, EntryKind};
-    use crate::ids::{Index, Term};
+    use crate::base::entry::{Entry, EntryKind};
+    use crate::base::ids::{Index, Term};
 
     /// Returns a chain of entries from `first` on, and the position of each of them.
     fn chain(seed: u32, first: u64, values: &[&[u8]]) -> (Bytes, Vec<u64>) {

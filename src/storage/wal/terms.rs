@@ -1,7 +1,7 @@
 //! The terms of all entries of a log, in a few bytes for each term.
 
-use crate::entry::LogPosition;
-use crate::ids::{Index, Term};
+use crate::base::entry::LogPosition;
+use crate::base::ids::{Index, Term};
 
 /// The terms of consecutive entries.
 #[derive(Clone, Debug, Default)]

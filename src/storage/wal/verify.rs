@@ -6,8 +6,8 @@ use super::super::sector::{self, SECTOR_BYTES, SectorStatus};
 use super::super::stopped::DamageSink;
 use super::super::{Identity, corrupt_error, io_context};
 use super::segment::{self, SegmentHeader};
+use crate::base::vfs::{OpenMode, Vfs};
 use crate::error::Result;
-use crate::vfs::{OpenMode, Vfs};
 
 /// The number of bytes per read.
 const WINDOW_BYTES: usize = 1 << 20;

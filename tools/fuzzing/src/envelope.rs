@@ -1,6 +1,6 @@
 //! The target `envelope`: an envelope from the network, and its effect on a follower.
 //!
-//! It tests rule R13 of `src/replication/consensus/mod.rs`. Guarantees:
+//! It tests rule R13 of `src/cluster/consensus/mod.rs`. Guarantees:
 //! - An envelope with an invalid header is rejected with an error that mentions the envelope.
 //!   Otherwise its body is decoded, or rejected with the name of the invalid part.
 //! - A decoded body encodes to the same bytes again, so each body has exactly one encoding.
@@ -18,7 +18,7 @@ use super::input::CaseReader;
 use super::members::{VOTERS, address, frame};
 use super::search;
 use quorate::internals::{
-    Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, NodeCore, RaftRole,
+    Core, Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, RaftRole,
 };
 use quorate::{Error, Incarnation, NodeId, Term};
 
@@ -88,7 +88,7 @@ fn check_follower(kind: u8, sender: u8, body: &[u8]) {
             assert!(why.contains("has lost its data") || why.contains("have diverged"), "{why}");
             return;
         }
-        let status = members.inspect(0, NodeCore::status).unwrap();
+        let status = members.inspect(0, Core::status).unwrap();
         assert_eq!(status.role, RaftRole::Follower, "one envelope changed the role");
         let allowed_terms = term..=Term::new(term.get() + MAX_TERM_INCREASE);
         assert!(
@@ -103,7 +103,7 @@ fn check_follower(kind: u8, sender: u8, body: &[u8]) {
         members.tick(0);
         members.sync(0);
     }
-    let status = members.inspect(0, NodeCore::status).unwrap();
+    let status = members.inspect(0, Core::status).unwrap();
     assert!(status.term >= term);
 }
 

@@ -76,7 +76,7 @@ impl V2Api {
             PathLookup { path: path.clone(), revision: result.revision, depth: 0, last: None };
         for kv in result.ranges.into_iter().map_while(|mut range| range.kvs.pop()) {
             let is_directory = V2Node::decode(&kv).is_directory();
-            lookup.depth = lookup.depth + 1;
+            lookup.depth += 1;
             lookup.last = Some(kv);
             if !is_directory {
                 break;

@@ -66,8 +66,8 @@ impl Summary {
         }
         for (path, count) in &report.paths {
             let (times, runs) = self.paths.entry(*path).or_default();
-            *times = *times + count;
-            *runs = *runs + 1;
+            *times += count;
+            *runs += 1;
         }
         if self.slowest_recovery.is_none_or(|(ticks, _)| ticks < report.recovery_ticks) {
             self.slowest_recovery = Some((report.recovery_ticks, job));

@@ -1,7 +1,7 @@
 //! Checks that no data structure of a member grows without limit.
 //!
 //! A setting or a constant limits every collection of pending, running or cached items in a member.
-//! Members report the current size and the limit of each collection ([`NodeCore::inspector`],
+//! Members report the current size and the limit of each collection ([`Core::inspector`],
 //! [`Driver::sizes`]), and this checker compares them. A collection that grows without limit stays
 //! large, so a periodic check is enough.
 //!
@@ -22,7 +22,7 @@
 use std::collections::BTreeMap;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::{BoundedSize, Driver, Mailbox, NodeCore, RetainedLog};
+use quorate::internals::{BoundedSize, Core, Driver, Mailbox, RetainedLog};
 use quorate::{Index, NodeId};
 
 /// The number of event-loop iterations between two checks of a member.
@@ -50,7 +50,7 @@ struct BoundsState {
 }
 
 impl BoundsChecker {
-    fn on_iteration(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+    fn on_iteration(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         let member = self.members.entry(node).or_default();
         let retained = core.inspector().retained_log();
         member.was_sending |= retained.is_some_and(|it| it.outgoing_transfers > 0);
@@ -131,7 +131,7 @@ impl Checker for BoundsChecker {
         check_limits(node, &self.sizes)
     }
 
-    fn end(&mut self, members: &[(NodeId, &NodeCore)]) -> CheckOutcome {
+    fn end(&mut self, members: &[(NodeId, &Core)]) -> CheckOutcome {
         for (node, core) in members {
             self.members.entry(*node).or_default().countdown = 0;
             self.on_iteration(*node, core)?;

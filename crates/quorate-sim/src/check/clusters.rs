@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::NodeCore;
+use quorate::internals::Core;
 use quorate::{ClusterId, Error, NodeId};
 
 /// Passes the events of each machine to the checker of its current cluster.
@@ -59,7 +59,7 @@ impl<C: Checker + Default> Checker for PerCluster<C> {
         self.checker_of(node).map_or(Ok(()), |checker| checker.on_retired(node, error))
     }
 
-    fn end(&mut self, members: &[(NodeId, &NodeCore)]) -> CheckOutcome {
+    fn end(&mut self, members: &[(NodeId, &Core)]) -> CheckOutcome {
         self.checkers.iter_mut().try_for_each(|(cluster, checker)| {
             let mut own = members.to_vec();
             own.retain(|(_, core)| core.address().cluster == *cluster);

@@ -13,8 +13,8 @@ use std::path::PathBuf;
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::node::SimNode;
 use quorate::internals::{
-    Command, CommandResponse, EntryKind, Member, NodeCore, StateMachine, TRIAL_FORMAT,
-    encoded_format, encoded_raise,
+    Command, CommandResponse, Core, EntryKind, Member, StateMachine, TRIAL_FORMAT, encoded_format,
+    encoded_raise,
 };
 use quorate::{Format, FormatRange, Index, NodeId};
 
@@ -36,7 +36,7 @@ pub struct FormatChecker {
 }
 
 impl FormatChecker {
-    fn observe(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+    fn observe(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         let Some(view) = core.inspect() else { return Ok(()) };
         let format = core.machine().format();
         self.newest = self.newest.max(format);

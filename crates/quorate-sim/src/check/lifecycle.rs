@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::node::SimNode;
-use quorate::internals::{MemberPlan, NodeCore, OldFiles};
+use quorate::internals::{Core, MemberPlan, OldFiles};
 use quorate::members::MemberState;
 use quorate::{ClusterId, Error, Incarnation, Index, NodeId, Revision};
 
@@ -50,7 +50,7 @@ struct ObservedDirectory {
 }
 
 impl LifecycleChecker {
-    fn on_opened(&mut self, machine: &SimNode, core: &NodeCore) -> CheckOutcome {
+    fn on_opened(&mut self, machine: &SimNode, core: &Core) -> CheckOutcome {
         let cluster = core.address().cluster;
         if cluster != ClusterId::default() && !self.clusters.contains_key(&cluster) {
             if self.has_iterated && !machine.settings.found_if_all_empty {
@@ -73,7 +73,7 @@ impl LifecycleChecker {
         Ok(())
     }
 
-    fn observe(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+    fn observe(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         let own = core.address();
         let machine = core.machine();
         let directory = self.directories.entry(node).or_default();
@@ -158,7 +158,7 @@ impl LifecycleChecker {
 
 impl ObservedCluster {
     /// Checks that the cluster opens with a majority of its voters, and before its first write.
-    fn check_opening(&mut self, core: &NodeCore) -> CheckOutcome {
+    fn check_opening(&mut self, core: &Core) -> CheckOutcome {
         if self.is_open {
             return Ok(());
         }

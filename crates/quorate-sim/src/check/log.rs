@@ -46,7 +46,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::term_log::{EntryRegistry, TermLog};
 use super::vote::TermAndVote;
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::{ConfState, LogPosition, LogWrite, NodeCore, RaftRole, ReplicaView};
+use quorate::internals::{ConfState, Core, LogPosition, LogWrite, RaftRole, ReplicaView};
 use quorate::{Incarnation, Index, NodeId, Term};
 
 /// Checks logs, terms, votes and disks. See the module documentation.
@@ -138,7 +138,7 @@ struct SyncedDisk {
 }
 
 impl LogChecker {
-    fn on_opened(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+    fn on_opened(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         let (id, Some(view)) = (core.address().node, &core.inspect()) else {
             // `lifecycle.rs` checks that the node has a reason not to use its data.
             self.on_disk_replaced(node);
@@ -173,7 +173,7 @@ impl LogChecker {
     }
 
     /// Starts to observe a new member, whose directory contains only its initial state.
-    fn on_created(&mut self, node: NodeId, core: &NodeCore) {
+    fn on_created(&mut self, node: NodeId, core: &Core) {
         let Some(view) = core.inspect() else { return };
         let stored_vote = TermAndVote { term: view.log.base.term, vote: NodeId::default() };
         let log = TermLog::new(view.log.base);
@@ -189,7 +189,7 @@ impl LogChecker {
     }
 
     /// Checks an iteration against Raft's active configuration, which may not be applied yet.
-    fn check_iteration(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+    fn check_iteration(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         let Some(view) = core.inspect() else { return Ok(()) };
         let active = core.has_unapplied().then(|| core.inspector().active_conf());
         self.on_iteration(node, &ReplicaView { conf: active.as_ref().unwrap_or(view.conf), ..view })

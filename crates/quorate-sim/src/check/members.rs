@@ -44,7 +44,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_active};
 use quorate::internals::{
-    ClusterView, Command, ConfState, Entry, EntryKind, LogPosition, LogWrite, Membership, NodeCore,
+    ClusterView, Command, ConfState, Core, Entry, EntryKind, LogPosition, LogWrite, Membership,
     decode_command,
 };
 use quorate::{Error, Incarnation, Index, NodeId};
@@ -88,7 +88,7 @@ struct ObservedNode {
 }
 
 impl MembersChecker {
-    fn observe(&mut self, node: NodeId, core: &NodeCore) -> CheckOutcome {
+    fn observe(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         self.record_new_entries(core)?;
         let id = core.address().node;
         let members = core.machine().members();
@@ -119,7 +119,7 @@ impl MembersChecker {
     }
 
     /// Records and checks the entries that this member commits or applies before any other.
-    fn record_new_entries(&mut self, core: &NodeCore) -> CheckOutcome {
+    fn record_new_entries(&mut self, core: &Core) -> CheckOutcome {
         let Some(view) = core.inspect() else { return Ok(()) };
         let members = core.machine().members();
         if self.members.is_empty() {
@@ -150,7 +150,7 @@ impl MembersChecker {
     }
 
     /// Checks the member list of a node that has opened, installed a snapshot or applied a change.
-    fn check_member_list(&mut self, core: &NodeCore) -> CheckOutcome {
+    fn check_member_list(&mut self, core: &Core) -> CheckOutcome {
         let machine = core.machine();
         let members = machine.members();
         let conf = machine.conf();
@@ -211,7 +211,7 @@ impl MembersChecker {
         }
     }
 
-    fn record_running(&mut self, core: &NodeCore, addresses: &[String]) {
+    fn record_running(&mut self, core: &Core, addresses: &[String]) {
         let known = self.directories.entry(core.address().incarnation).or_default();
         for address in addresses {
             if !known.contains(address) {
@@ -227,7 +227,7 @@ impl MembersChecker {
 }
 
 /// Checks that a node in its own member list is ready only if it counts toward the quorum.
-fn check_readiness(core: &NodeCore) -> CheckOutcome {
+fn check_readiness(core: &Core) -> CheckOutcome {
     let id = core.address().node;
     let machine = core.machine();
     let Some(own) = machine.members().get(id).filter(|own| !own.stays_learner && !own.is_standby)
@@ -255,7 +255,7 @@ fn check_candidates(members: &Membership) -> CheckOutcome {
     }
 }
 
-fn check_obstacle(core: &NodeCore) -> CheckOutcome {
+fn check_obstacle(core: &Core) -> CheckOutcome {
     let status = core.status();
     if !status.is_ready && status.obstacle.is_none() {
         return Err(format!("invariant 20: a node is not ready, but has no obstacle: {status:?}"));
@@ -322,7 +322,7 @@ impl Checker for MembersChecker {
         Ok(())
     }
 
-    fn end(&mut self, _: &[(NodeId, &NodeCore)]) -> CheckOutcome {
+    fn end(&mut self, _: &[(NodeId, &Core)]) -> CheckOutcome {
         if self.conf.voters_outgoing.is_empty() && self.members.pending().is_none() {
             return Ok(());
         }

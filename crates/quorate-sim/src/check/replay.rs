@@ -36,7 +36,7 @@ use super::model::{Change, Model};
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
 use quorate::internals::{
-    BootId, Command, CommandResponse, ConfState, Entry, EntryKind, MachineLimits, NodeCore, Origin,
+    BootId, Command, CommandResponse, ConfState, Core, Entry, EntryKind, MachineLimits, Origin,
     Record, Rejection, StateMachine, decode_proposal,
 };
 use quorate::{ClusterId, Incarnation, Index, NodeId, Revision, Term};
@@ -121,7 +121,7 @@ impl Replay {
     }
 
     /// Records the state of a member, and replays the entries that it is the first to apply.
-    fn observe(&mut self, node: NodeId, core: &NodeCore, opens: bool) -> CheckOutcome {
+    fn observe(&mut self, node: NodeId, core: &Core, opens: bool) -> CheckOutcome {
         let mvcc = core.machine().mvcc();
         let before = self.member(node);
         let state = ReplayedMember {
@@ -177,7 +177,7 @@ impl Replay {
     /// Copies the initial state of a cluster when it opens.
     ///
     /// The store is empty unless the cluster was restored from a backup.
-    fn initialize(&mut self, core: &NodeCore) -> CheckOutcome {
+    fn initialize(&mut self, core: &Core) -> CheckOutcome {
         let snapshot = core.machine().snapshot();
         let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata());
         let mut machine = restored.map_err(|error| error.to_string())?;
@@ -334,7 +334,7 @@ impl Replay {
     /// Compares the final state of a member with the model.
     ///
     /// One member is enough, because `state.rs` checks that all members have the same state.
-    fn check_end(&self, core: &NodeCore) -> CheckOutcome {
+    fn check_end(&self, core: &Core) -> CheckOutcome {
         self.check_rebuilt_index()?;
         let snapshot = core.machine().snapshot();
         // The private machine has all values, so the check does not read the member's disk.
@@ -385,7 +385,7 @@ impl Checker for ReplayChecker {
         self.0.lock().clients.on_ended(client);
     }
 
-    fn end(&mut self, members: &[(NodeId, &NodeCore)]) -> CheckOutcome {
+    fn end(&mut self, members: &[(NodeId, &Core)]) -> CheckOutcome {
         let replay = self.0.lock();
         let first = members.iter().find(|(_, it)| Some(it.address().cluster) == replay.cluster);
         first.map_or(Ok(()), |(_, core)| replay.check_end(core))

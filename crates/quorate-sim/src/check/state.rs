@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::{LogPosition, NodeCore, StateMachine};
+use quorate::internals::{Core, LogPosition, StateMachine};
 use quorate::{Index, NodeId, Revision};
 
 /// The average distance between two indexes at which the whole state is compared.
@@ -142,7 +142,7 @@ impl Checker for StateChecker {
         self.compare(node, StateSummary::of(machine), || machine.hash())
     }
 
-    fn end(&mut self, members: &[(NodeId, &NodeCore)]) -> CheckOutcome {
+    fn end(&mut self, members: &[(NodeId, &Core)]) -> CheckOutcome {
         let samples: Vec<(NodeId, StateSample)> = members
             .iter()
             .map(|(node, core)| {

@@ -11,8 +11,8 @@ use crate::simulation::Simulation;
 use crate::world::World;
 use crate::world::machines::Configure;
 use quorate::internals::{
-    ConfState, ErrorInternals, Genesis, MAX_CHANGES, MachineLimits, Member, MemberPlan,
-    NodeIdentity, OldFiles, SecretSeed, SnapshotMetadata,
+    ConfState, ErrorInternals, Genesis, MAX_CHANGES, MachineLimits, Member, MemberIdentity,
+    MemberPlan, OldFiles, SecretSeed, SnapshotMetadata,
 };
 use quorate::{ClusterId, Config, Error, Format, Index, Result, Term};
 
@@ -182,8 +182,9 @@ impl Builder {
 fn prepare_directories(world: &World) -> Result<()> {
     let mut rng = SimRng::for_component(world.seed, "genesis");
     let seed = SecretSeed(rng.number());
-    let identities =
-        (0..).zip(&world.nodes).map(|(nth, it)| NodeIdentity { node: it.id, ..seed.identity(nth) });
+    let identities = (0..)
+        .zip(&world.nodes)
+        .map(|(nth, it)| MemberIdentity { node: it.id, ..seed.identity(nth) });
     let members = identities.clone().zip(&world.nodes).map(|(identity, node)| Member {
         id: identity.node,
         name: node.name.clone(),

@@ -7,7 +7,7 @@ use crate::checker::MemberEvent;
 use crate::faults::Fault;
 use crate::history::History;
 use quorate::internals::{
-    EnvelopeBody, LogPosition, LogWrite, MemberPlan, NodeCore, NodeCounters, OldFiles, RaftRole,
+    Core, CoreCounters, EnvelopeBody, LogPosition, LogWrite, MemberPlan, OldFiles, RaftRole,
     RepairCounts, TransferStage, WalStats,
 };
 use quorate::{Index, NodeId, Term};
@@ -53,7 +53,7 @@ struct ObservedMember {
     durable: LogPosition,
     /// The number of pending writes.
     pending_writes: usize,
-    counters: NodeCounters,
+    counters: CoreCounters,
     repairs: RepairCounts,
     is_entry_waiting: bool,
     log: WalStats,
@@ -81,7 +81,7 @@ impl ObservedMember {
             last: LogPosition::default(),
             durable: LogPosition::default(),
             pending_writes: 0,
-            counters: NodeCounters::default(),
+            counters: CoreCounters::default(),
             repairs: RepairCounts::default(),
             is_entry_waiting: false,
             log: WalStats::default(),
@@ -140,7 +140,7 @@ impl Coverage {
 
     // ---- events
 
-    fn on_opened(&mut self, id: NodeId, core: &NodeCore) {
+    fn on_opened(&mut self, id: NodeId, core: &Core) {
         let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
         let awaits_recovery = member.awaits_recovery;
         *member = ObservedMember { up: true, awaits_recovery, ..ObservedMember::new(id) };
@@ -165,7 +165,7 @@ impl Coverage {
         });
     }
 
-    fn on_created(&mut self, id: NodeId, core: &NodeCore) {
+    fn on_created(&mut self, id: NodeId, core: &Core) {
         let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
         let base = core.inspect().map(|view| view.log.base).unwrap_or_default();
         member.durable = base;
@@ -192,7 +192,7 @@ impl Coverage {
         }
     }
 
-    fn on_iteration(&mut self, now: u64, id: NodeId, core: &NodeCore) {
+    fn on_iteration(&mut self, now: u64, id: NodeId, core: &Core) {
         let Some(position) = self.position_of(id) else { return };
         let Some(member) = self.members.get_mut(position) else { return };
         let Some(view) = core.inspect() else { return member.role = RaftRole::Follower };
@@ -245,7 +245,7 @@ impl Coverage {
 
     // ---- elections
 
-    fn on_elected(&mut self, now: u64, position: usize, core: &NodeCore) {
+    fn on_elected(&mut self, now: u64, position: usize, core: &Core) {
         let view = core.inspect().expect("a leader is a member");
         let term = view.log.term;
         let commit = view.log.commit;
@@ -368,7 +368,7 @@ impl Coverage {
 }
 
 impl ObservedMember {
-    fn count_value_paths(&mut self, core: &NodeCore, counts: &mut CoverageCounts) {
+    fn count_value_paths(&mut self, core: &Core, counts: &mut CoverageCounts) {
         let now = core.inspector().counters().repairs;
         let before = std::mem::replace(&mut self.repairs, now);
         counts.add(RarePath::DamageFound, before.damages, now.damages);
@@ -381,7 +381,7 @@ impl ObservedMember {
     }
 
     /// Adds to `counts` how much the member's own counters have grown since its last iteration.
-    fn count_counter_changes(&mut self, now: NodeCounters, counts: &mut CoverageCounts) {
+    fn count_counter_changes(&mut self, now: CoreCounters, counts: &mut CoverageCounts) {
         let before = std::mem::replace(&mut self.counters, now);
         if before == now {
             return;

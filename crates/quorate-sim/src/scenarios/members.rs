@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use crate::selftest::watch_checks::WatchChecks;
 use crate::world::process::{InterruptedIo, PowerFailure};
 use crate::{Builder, Cluster, MemoryDisk, Seed};
-use quorate::internals::{EntryKind, NodeCore, RaftRole};
+use quorate::internals::{Core, EntryKind, RaftRole};
 use quorate::members::{MemberList, MemberRole, MemberState, Members};
 use quorate::{Call, Config, NodeId};
 
@@ -138,7 +138,7 @@ impl MemberScenario {
 
     #[track_caller]
     fn await_voter(&self, name: &str) {
-        let is_voter = |core: &NodeCore| {
+        let is_voter = |core: &Core| {
             let machine = core.machine();
             machine.conf().is_voter(core.address().node)
                 && machine.members().pending().is_none()
@@ -269,17 +269,17 @@ impl MemberScenario {
     }
 
     /// Inspects a running member.
-    fn inspect<T>(&self, name: &str, inspect: impl FnOnce(&NodeCore) -> T) -> T {
+    fn inspect<T>(&self, name: &str, inspect: impl FnOnce(&Core) -> T) -> T {
         self.with_machine(name, |node| inspect(node.core().unwrap())).unwrap()
     }
 
     /// Returns whether a member runs and meets a condition.
-    fn satisfies(&self, name: &str, condition: impl FnOnce(&NodeCore) -> bool) -> bool {
+    fn satisfies(&self, name: &str, condition: impl FnOnce(&Core) -> bool) -> bool {
         self.with_machine(name, |node| node.core().is_some_and(condition)).unwrap()
     }
 
     fn list(&self, name: &str) -> MemberList {
-        self.inspect(name, NodeCore::member_list)
+        self.inspect(name, Core::member_list)
     }
 
     /// Returns the names of the voters that a member lists. Asserts that the member's Raft
@@ -315,15 +315,15 @@ fn without_autopilot(config: Config) -> Config {
     config.autopilot(false)
 }
 
-fn leads(core: &NodeCore) -> bool {
+fn leads(core: &Core) -> bool {
     core.status().role == RaftRole::Leader
 }
 
-fn is_joint(core: &NodeCore) -> bool {
+fn is_joint(core: &Core) -> bool {
     !core.machine().conf().voters_outgoing.is_empty()
 }
 
-fn has_uncommitted_change(core: &NodeCore) -> bool {
+fn has_uncommitted_change(core: &Core) -> bool {
     let Some(log) = core.inspect().map(|view| view.log) else { return false };
     log.entries.iter_from(log.commit.next().get()).any(|it| it.kind == EntryKind::ConfChange)
 }

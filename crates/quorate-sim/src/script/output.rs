@@ -11,7 +11,7 @@ use crate::node::{HISTORY, ProcessState, SimNode};
 use crate::trace::TraceEvent;
 use crate::world::World;
 use quorate::internals::{
-    HardState, LeaseFilter, LogWrite, NodeCore, Output, RaftRole, Record, Ticket, byte_strings,
+    Core, HardState, LeaseFilter, LogWrite, Output, RaftRole, Record, Ticket, byte_strings,
 };
 use quorate::members::MemberState;
 use quorate::watch::{WatchBatch, WatchEnd};
@@ -190,7 +190,7 @@ fn member_name(world: &World, id: NodeId) -> String {
     found.map_or_else(|| "-".to_owned(), |node| node.name.clone())
 }
 
-fn format_status(world: &World, core: &NodeCore) -> String {
+fn format_status(world: &World, core: &Core) -> String {
     let status = core.status();
     let follows = |id| format!("follows {}", member_name(world, id));
     let role = match status.role {
@@ -218,7 +218,7 @@ fn format_status(world: &World, core: &NodeCore) -> String {
 }
 
 /// Formats the progress of garbage collection.
-fn format_gc_progress(core: &NodeCore) -> String {
+fn format_gc_progress(core: &Core) -> String {
     let mvcc = core.machine().mvcc();
     let show = |at: Option<Revision>| at.map_or_else(|| "none".to_owned(), |at| at.to_string());
     let removed = show(mvcc.collected());
@@ -228,7 +228,7 @@ fn format_gc_progress(core: &NodeCore) -> String {
 }
 
 /// Formats the ids of the history files, and the number of values that are only in files.
-fn format_files(node: &SimNode, core: &NodeCore) -> String {
+fn format_files(node: &SimNode, core: &Core) -> String {
     let id = |path: &PathBuf| Some(path.file_stem()?.to_str()?.trim_start_matches('0').to_owned());
     let ids: Vec<String> = node.files(HISTORY).iter().filter_map(id).collect();
     let history = core.machine().mvcc().pin_history();
@@ -237,7 +237,7 @@ fn format_files(node: &SimNode, core: &NodeCore) -> String {
 }
 
 /// Formats all versions that are kept, including tombstones.
-fn format_history(core: &NodeCore) -> String {
+fn format_history(core: &Core) -> String {
     let snapshot = core.machine().snapshot();
     let from = snapshot.compacted().map_or_else(String::new, |at| format!(" from {at}"));
     let record = |record: &Record| {
@@ -258,7 +258,7 @@ fn format_history(core: &NodeCore) -> String {
 
 /// Formats the log as the terms of its entries. Entries after `|` are not known to be committed,
 /// and entries in parentheses are not durable.
-fn log_terms(core: &NodeCore) -> String {
+fn log_terms(core: &Core) -> String {
     let Some(log) = core.inspect().map(|view| view.log) else { return ": none".to_owned() };
     let persisted = core.inspector().persisted_index().get();
     let base = log.base.index;
@@ -281,7 +281,7 @@ fn log_terms(core: &NodeCore) -> String {
 }
 
 /// Formats the lease clock, and the remaining time of each lease in milliseconds.
-fn format_leases(core: &NodeCore) -> String {
+fn format_leases(core: &Core) -> String {
     let leases = core.machine().leases();
     let mut text = format!(" lease clock {}", leases.clock().now);
     for id in leases.ids_by_expiry() {
@@ -294,7 +294,7 @@ fn format_leases(core: &NodeCore) -> String {
 }
 
 /// Formats the sizes of the collections whose name contains `name`.
-fn format_sizes(core: &NodeCore, name: &str) -> String {
+fn format_sizes(core: &Core, name: &str) -> String {
     let mut sizes = Vec::new();
     core.sizes(&mut sizes);
     sizes.retain(|size| size.name.contains(name));

@@ -29,7 +29,7 @@ use crate::failure::Failure;
 use crate::local_clock::system_time;
 use crate::node::SimNode;
 use crate::rng::SimRng;
-use quorate::internals::{Instant, LeaseFilter, NodeCore, RaftRole};
+use quorate::internals::{Core, Instant, LeaseFilter, RaftRole};
 use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Term};
 
 /// The kinds whose keys are all entries of wait queues.
@@ -405,7 +405,7 @@ impl Cluster {
     pub(crate) fn remaining_ttls(&self) -> Vec<(LeaseId, Duration)> {
         let world = self.shared.world.lock();
         let mut replicas = world.nodes.iter().filter_map(SimNode::core);
-        let leads = |core: &&NodeCore| core.status().role == RaftRole::Leader;
+        let leads = |core: &&Core| core.status().role == RaftRole::Leader;
         let Some(leader) = replicas.find(leads) else { return Vec::new() };
         let left =
             |lease| Some((lease, leader.lease_info(lease, &LeaseFilter::default())?.remaining_ttl));

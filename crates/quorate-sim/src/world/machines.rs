@@ -7,7 +7,7 @@ use super::process::{InterruptedIo, PowerFailure};
 use crate::checker::{has_final_role, is_open};
 use crate::disk::MemoryDisk;
 use crate::node::{ProcessState, SEED_NAME, SimNode};
-use quorate::internals::{EnvelopeAddress, ErrorInternals, NodeCore, RaftRole};
+use quorate::internals::{Core, EnvelopeAddress, ErrorInternals, RaftRole};
 use quorate::members::MemberState;
 use quorate::{Config, Error, Format, NodeId, Result};
 
@@ -110,7 +110,7 @@ impl World {
     /// Returns the running member that has applied the most entries.
     ///
     /// Members of an open cluster take precedence over all others.
-    pub(crate) fn newest(&self) -> Option<&NodeCore> {
+    pub(crate) fn newest(&self) -> Option<&Core> {
         newest(&self.nodes)
     }
 
@@ -148,10 +148,10 @@ impl World {
         if self.is_any_down() || !self.is_unblocked() {
             return false;
         }
-        let Some(newest) = self.newest().map(NodeCore::machine) else { return true };
+        let Some(newest) = self.newest().map(Core::machine) else { return true };
         let up = || running_members(&self.nodes).map(|(_, it)| it);
         let applied = newest.applied().0;
-        let is_current = |core: &NodeCore| {
+        let is_current = |core: &Core| {
             let status = core.status();
             (status.last_index, status.state) == (applied, MemberState::Active)
         };
@@ -163,13 +163,13 @@ impl World {
     }
 }
 
-fn newest(nodes: &[SimNode]) -> Option<&NodeCore> {
+fn newest(nodes: &[SimNode]) -> Option<&Core> {
     let replicas = nodes.iter().filter_map(SimNode::core);
     replicas.max_by_key(|core| (is_open(core), core.machine().applied().0))
 }
 
 /// Returns the machine id and replica of each running node that was not permanently removed.
-pub(crate) fn running_members(nodes: &[SimNode]) -> impl Iterator<Item = (NodeId, &NodeCore)> {
+pub(crate) fn running_members(nodes: &[SimNode]) -> impl Iterator<Item = (NodeId, &Core)> {
     let members = newest(nodes).map(|core| core.machine().members());
     let is_member = move |node: &&SimNode| {
         members.is_none_or(|it| !it.is_removed(node.member) || it.may_return(node.member))

@@ -17,8 +17,7 @@ use crate::rng::SimRng;
 use crate::trace::TraceEvent;
 use quorate::Error;
 use quorate::internals::{
-    CoreStatus, Input, LogRoom, LogWrite, NodeCore, NotifyBudget, SecretSeed, nanos,
-    open_with_limits,
+    Core, CoreStatus, Input, LogRoom, LogWrite, NotifyBudget, SecretSeed, nanos, open_with_limits,
 };
 use quorate::members::MemberState;
 
@@ -463,7 +462,7 @@ impl World {
             None => RarePath::Halt,
         });
         // A member that may not heal would halt again after each restart.
-        let has_lost_data = |core: &NodeCore| core.status().state == MemberState::DataLost;
+        let has_lost_data = |core: &Core| core.status().state == MemberState::DataLost;
         let next = match retired {
             Some(state) => ProcessState::Retired(state),
             None if node.core().is_some_and(has_lost_data) => ProcessState::Refused,

@@ -19,9 +19,9 @@ use crate::network::named_ends;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use quorate::internals::{
-    Answer, BootId, ClusterView, Contact, Envelope, EnvelopeAddress, EnvelopeBody, Hello,
-    HelloReply, JoinRequest, NEXT_RELEASE, NodeCore, NodeReport, Probe, SearchMessage,
-    TRIAL_FORMAT, Verdict, ViewMember, checksum,
+    Answer, BootId, ClusterView, Contact, Core, Envelope, EnvelopeAddress, EnvelopeBody, Hello,
+    HelloReply, JoinRequest, NEXT_RELEASE, NodeReport, Probe, SearchMessage, TRIAL_FORMAT, Verdict,
+    ViewMember, checksum,
 };
 use quorate::{Incarnation, Index, NodeId, Term};
 
@@ -53,7 +53,7 @@ impl Stranger {
 
     /// Forges a hello for `victim`, and returns the sender's id and the hello. `newest` provides
     /// the current member list.
-    fn forge_hello(&mut self, victim: &NodeCore, newest: &NodeCore) -> Option<(NodeId, Bytes)> {
+    fn forge_hello(&mut self, victim: &Core, newest: &Core) -> Option<(NodeId, Bytes)> {
         let own = *victim.address();
         let known = victim.inspector().known_view();
         let rng = &mut self.rng;
@@ -87,7 +87,7 @@ impl Stranger {
     }
 
     /// Forges a member's report about itself. The transport verifies only the sender's address.
-    fn forge_report(&mut self, newest: &NodeCore) -> Option<(Contact, NodeReport)> {
+    fn forge_report(&mut self, newest: &Core) -> Option<(Contact, NodeReport)> {
         let members = newest.machine().members();
         let rng = &mut self.rng;
         let imitated = members.iter().nth(rng.position(members.iter().len().max(1)))?;
@@ -110,7 +110,7 @@ impl Stranger {
     }
 
     /// Forges a probe that usually asks to join, either as a new member or under an existing id.
-    fn forge_probe(&mut self, newest: &NodeCore) -> Option<(Contact, SearchMessage)> {
+    fn forge_probe(&mut self, newest: &Core) -> Option<(Contact, SearchMessage)> {
         let (contact, sender) = self.forge_report(newest)?;
         let (id, incarnation) = match sender.member.filter(|_| self.rng.chance(300_000)) {
             Some((id, (incarnation, _))) => (id, incarnation),
@@ -134,8 +134,8 @@ impl Stranger {
     fn forge_answer(
         &mut self,
         probe: &Probe,
-        victim: &NodeCore,
-        newest: &NodeCore,
+        victim: &Core,
+        newest: &Core,
     ) -> Option<(Contact, SearchMessage)> {
         let (contact, sender) = self.forge_report(newest)?;
         let knows_nonce = is_open(victim) && victim.inspector().is_member();
@@ -273,8 +273,7 @@ impl World {
 
     /// Checks that an envelope to the stranger is a hello without an incarnation, a boot or a view.
     pub(crate) fn check_disclosure(&mut self, from: usize, envelope: Bytes) {
-        let Some(sender) = self.nodes.get(from).and_then(SimNode::core).map(NodeCore::address)
-        else {
+        let Some(sender) = self.nodes.get(from).and_then(SimNode::core).map(Core::address) else {
             return;
         };
         let [from_id, node] = named_ends(&envelope);

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::api::Op as TxnOp;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 #[derive(Clone, Debug)]
 enum CacheTestOp {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::{FakeMode, FakeNode, fake_node};
 use crate::api::{Session, Store};
+use crate::base::time::Instant;
 use crate::mvcc::KeyRange;
-use crate::time::Instant;
 
 /// Creates a node that responds at once.
 pub(crate) fn responding_node() -> (Arc<FakeNode>, Store) {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::error::ErrorKind;
-use crate::managed_lease::PendingDeletion;
+use crate::requests::PendingDeletion;
 
 /// REC-38
 #[test]

@@ -1,7 +1,7 @@
 //! Acquisitions that are dropped, time out or fail, and the deletion of their keys.
 
 use super::*;
-use crate::managed_lease::{MAX_PENDING_DELETIONS, PendingDeletion};
+use crate::requests::{MAX_PENDING_DELETIONS, PendingDeletion};
 use crate::state_machine::Command;
 use crate::state_machine::txn::DeleteCommand;
 

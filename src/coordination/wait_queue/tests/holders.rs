@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use crate::api::Call;
 use crate::api::tests::fake::stepping::{notify_and_poll, open_session, responding_node};
 use crate::coordination::LockGuard;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 
 /// A caller that waits for a lock or holds it.
 struct LockCaller {

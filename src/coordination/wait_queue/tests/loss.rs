@@ -4,9 +4,9 @@ use crate::api::tests::fake::stepping::{
     notify_and_poll, open_session, poll_once, reserved, responding_node,
 };
 use crate::api::tests::fake::{FakeMode, FakeResponse};
+use crate::base::sync::wake_signal::WakeSignal;
 use crate::error::ErrorKind;
 use crate::state_machine::Command;
-use crate::sync::wake_signal::WakeSignal;
 
 use super::*;
 

@@ -10,20 +10,21 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::backend::Submission;
-use crate::entry::{ConfState, HardState, SnapshotMetadata};
-use crate::format::Format;
-use crate::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
-use crate::lifecycle::{DirectoryState, RecoveredNode};
+use crate::base::entry::{ConfState, HardState, SnapshotMetadata};
+use crate::base::format::Format;
+use crate::base::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
+use crate::base::sync::oneshot;
+use crate::cluster::consensus::Ticket;
+use crate::cluster::lifecycle::{DirectoryState, RecoveredMember};
+use crate::cluster::members::SecretSeed;
+use crate::cluster::replication::StoredLog;
+use crate::cluster::replication::{MemberIdentity, ReplicaSettings};
 use crate::mvcc::KeyRange;
+use crate::mvcc::watch::{CursorOutput, EventCursor, Notifier, WatchSpec};
 use crate::node::driver::mailbox::MailboxLimits;
-use crate::replication::consensus::Ticket;
-use crate::replication::members::SecretSeed;
-use crate::replication::{NodeIdentity, ReplicaSettings, StoredLog};
+use crate::requests::Submission;
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
 use crate::state_machine::{Command, Genesis, MAX_CHANGES, Member, StateMachine};
-use crate::sync::oneshot;
-use crate::watch_hub::{CursorOutput, EventCursor, Notifier, WatchSpec};
 
 const ME: NodeId = NodeId::new(1);
 const LEASE: LeaseId = LeaseId::new(7);
@@ -55,7 +56,7 @@ impl SingleMember {
         let conf = ConfState { voters, ..ConfState::default() };
         let metadata = SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf };
         let incarnation = Incarnation::new(9);
-        let identity = NodeIdentity { node: ME, incarnation, boot: BootId::new(1) };
+        let identity = MemberIdentity { node: ME, incarnation, boot: BootId::new(1) };
         let members =
             metadata.conf.members().map(|id| Member { id, ..Member::default() }).collect();
         let cluster = ClusterId::new(3);
@@ -74,12 +75,12 @@ impl SingleMember {
             quota_bytes: u64::MAX,
             max_changes: MAX_CHANGES,
             max_origins: crate::state_machine::MAX_ORIGINS,
-            ..crate::replication::test_settings()
+            ..crate::cluster::replication::test_settings()
         };
         change(&mut settings);
         let hard_state =
             HardState { term: metadata.term, commit: metadata.index, ..HardState::default() };
-        let recovered = RecoveredNode {
+        let recovered = RecoveredMember {
             identity,
             cluster,
             machine: StateMachine::new(genesis),
@@ -92,7 +93,7 @@ impl SingleMember {
             max_request_bytes: 1 << 20,
             max_envelope_bytes: 1 << 20,
         };
-        let core = NodeCore::new(settings, recovered, Instant::default()).unwrap();
+        let core = Core::new(settings, recovered, Instant::default()).unwrap();
         let mut single = Self {
             driver: Driver::new(core, roomy_limits()),
             mailbox: Mailbox::new(limits),
@@ -159,7 +160,7 @@ fn roomy_limits() -> Limits {
     let quota_bytes = u64::MAX;
     let max_pending_requests = 100;
     let max_pending_bytes = 64 << 20;
-    let election_timeout = crate::replication::test_settings().election;
+    let election_timeout = crate::cluster::replication::test_settings().election;
     Limits {
         quota_bytes,
         max_pending_requests,
@@ -198,7 +199,7 @@ fn an_iteration_is_not_earlier_than_its_input() {
     member.run_until_idle();
     drop(renewed);
 
-    let deadline = crate::managed_lease::deadline(requested, ms(2000));
+    let deadline = crate::requests::deadline(requested, ms(2000));
     member.now.set(deadline);
     member.run_until_idle();
     assert!(member.has_lease(), "the lease holder relies on it until its deadline");

@@ -15,7 +15,7 @@ use std::error::Error as StdError;
 use bytes::Bytes;
 use goldenscript::ArgumentConsumer;
 
-use crate::ids::{LeaseId, Revision};
+use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::tests::script::number;
 use crate::state_machine::Command;
 use crate::state_machine::queue::{

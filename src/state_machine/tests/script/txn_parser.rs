@@ -16,7 +16,7 @@ use std::iter::Peekable;
 use bytes::Bytes;
 
 use super::MachineScriptResult;
-use crate::ids::{LeaseId, Revision};
+use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, Order, Query};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,

@@ -2,7 +2,7 @@
 
 use super::super::super::sector::SectorOwner;
 use super::*;
-use crate::test_effort::proptest_cases;
+use crate::testing::effort::proptest_cases;
 use proptest::prelude::*;
 
 proptest! {

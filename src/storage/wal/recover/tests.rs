@@ -3,7 +3,7 @@
 use super::*;
 use bytes::Bytes;
 
-use crate::entry::{ConfState, EntryKind};
+use crate::base::entry::{ConfState, EntryKind};
 
 fn at(index: u64, term: u64) -> LogPosition {
     LogPosition { index: Index::new(index), term: Term::new(term) }
@@ -95,7 +95,7 @@ fn log_starts_ascend_and_each_segment_repeats_the_current_one() {
     assert_eq!(begins([&new, &hard_state, &old]), Ok(()));
     begins([&old, &hard_state, &new]).unwrap_err();
     begins([&hard_state, &new, &new]).unwrap_err();
-    let voted = HardState { vote: crate::ids::NodeId::new(1), ..log.hard_state };
+    let voted = HardState { vote: crate::base::ids::NodeId::new(1), ..log.hard_state };
     begins([&new, &WalRecord::HardState(voted), &new]).unwrap_err();
     let other = log.check_preamble(&hard_state, 0, true);
     assert!(other.is_err(), "the first segment must begin with a log start too");

@@ -8,9 +8,9 @@ use super::*;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use crate::entry::{ConfState, EntryKind, HardState, SnapshotMetadata};
-use crate::simulated_disk::disk::MemoryDisk;
-use crate::test_effort::proptest_cases;
+use crate::base::entry::{ConfState, EntryKind, HardState, SnapshotMetadata};
+use crate::testing::effort::proptest_cases;
+use crate::testing::simulated_disk::MemoryDisk;
 
 const OWNER: Identity = Identity {
     cluster: ClusterId::new(1),

@@ -6,8 +6,8 @@ use super::super::input::CaseReader;
 use super::super::members::{frame, parts};
 use super::MEMBERS;
 use quorate::internals::{
-    Announcement, BootId, Command, DeleteCommand, EnvelopeAddress, EnvelopeBody, Hello, HelloReply,
-    NodeCore, Origin, PutCommand, Verdict, ViewMember, put_bytes, set_origin,
+    Announcement, BootId, Command, Core, DeleteCommand, EnvelopeAddress, EnvelopeBody, Hello,
+    HelloReply, Origin, PutCommand, Verdict, ViewMember, put_bytes, set_origin,
 };
 use quorate::{Format, FormatRange, Incarnation, Index, KeyRange, LeaseId, NodeId, Revision, Term};
 use quorate_sim::ControlledCluster;
@@ -43,7 +43,7 @@ impl Forger {
     }
 
     /// Creates an envelope whose terms and indexes are close to those of the receiver.
-    pub(super) fn forge(&self, input: &mut CaseReader<'_>, core: &NodeCore) -> Option<Forged> {
+    pub(super) fn forge(&self, input: &mut CaseReader<'_>, core: &Core) -> Option<Forged> {
         let sender = input.below(MEMBERS + 1);
         let shape = input.byte();
         if sender == self.to {
@@ -98,7 +98,7 @@ impl Forger {
     /// Returns a hello with a variation of the receiver's member list, and sometimes a reply.
     ///
     /// The stranger lists itself as a member, and knows everything except the secrets.
-    fn hello(input: &mut CaseReader<'_>, core: &NodeCore, from: &EnvelopeAddress) -> Bytes {
+    fn hello(input: &mut CaseReader<'_>, core: &Core, from: &EnvelopeAddress) -> Bytes {
         let mut view = core.machine().members().view();
         view.version = Index::new(plausible_number(input, core));
         view.members.truncate(input.below(8));
@@ -166,7 +166,7 @@ impl Forger {
 }
 
 /// Returns a number close to the replica's term, one of its log indexes or its first request id.
-fn plausible_number(input: &mut CaseReader<'_>, core: &NodeCore) -> u64 {
+fn plausible_number(input: &mut CaseReader<'_>, core: &Core) -> u64 {
     let status = core.status();
     let byte = input.byte();
     let base = match byte >> 5 {
@@ -188,7 +188,7 @@ fn plausible_number(input: &mut CaseReader<'_>, core: &NodeCore) -> u64 {
 fn write_raft_message(
     forger: &Forger,
     input: &mut CaseReader<'_>,
-    core: &NodeCore,
+    core: &Core,
     body: &mut BytesMut,
 ) {
     let kind = input.byte() % 11;
@@ -227,12 +227,7 @@ fn write_raft_message(
     }
 }
 
-fn write_entries(
-    forger: &Forger,
-    input: &mut CaseReader<'_>,
-    core: &NodeCore,
-    body: &mut BytesMut,
-) {
+fn write_entries(forger: &Forger, input: &mut CaseReader<'_>, core: &Core, body: &mut BytesMut) {
     let count = input.below(5);
     body.put_u32_le(u32::try_from(count).unwrap());
     for _ in 0..count {
@@ -287,7 +282,7 @@ fn write_configuration(forger: &Forger, input: &mut CaseReader<'_>, body: &mut B
 fn write_snapshot_offer(
     forger: &Forger,
     input: &mut CaseReader<'_>,
-    core: &NodeCore,
+    core: &Core,
     body: &mut BytesMut,
 ) {
     for _ in 0..4 {

@@ -193,7 +193,7 @@ impl ForgedClient {
         }
         assert!(revision >= self.revision, "{message:?}");
         self.revision = revision;
-        self.responses = self.responses + 1;
+        self.responses += 1;
         if let MemberMessage::Origin(Response::Applied(CommandResponse::OriginOpened(id))) = message
         {
             self.origin = id;

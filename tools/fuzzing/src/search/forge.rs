@@ -5,8 +5,8 @@
 use super::super::input::CaseReader;
 use super::super::members::CLUSTER;
 use quorate::internals::{
-    Answer, BootId, ClusterView, Contact, Input, JoinRequest, MemberInput, NodeCore, NodeReport,
-    Probe, SearchInput, SearchMessage, ViewMember,
+    Answer, BootId, ClusterView, Contact, Core, Input, JoinRequest, MemberInput, NodeReport, Probe,
+    SearchInput, SearchMessage, ViewMember,
 };
 use quorate::{ClusterId, FormatRange, Incarnation, Index, NodeId};
 
@@ -30,7 +30,7 @@ impl ForgedSearch {
     /// Returns `None` if the message is invalid. A node never passes such a message to its replica.
     pub(in super::super) fn new(
         input: &mut CaseReader<'_>,
-        core: &NodeCore,
+        core: &Core,
         asked: Option<&Probe>,
     ) -> Option<Self> {
         let places = usize::from(input.byte());
@@ -83,7 +83,7 @@ impl ForgedSearch {
     }
 
     /// Wraps a message, and removes the receiver's secrets from it if the sender is a stranger.
-    pub(super) fn of(from: Contact, mut message: SearchMessage, core: &NodeCore) -> Self {
+    pub(super) fn of(from: Contact, mut message: SearchMessage, core: &Core) -> Self {
         let known = core.inspector().known_view();
         let is_sender = |it: &ViewMember| it.name == from.name && it.address == from.address;
         let applied = core.machine().members().view();
@@ -100,7 +100,7 @@ impl ForgedSearch {
 }
 
 /// Returns a node report. Zero bytes describe a member of an open cluster that has a leader.
-fn report(input: &mut CaseReader<'_>, core: &NodeCore) -> NodeReport {
+fn report(input: &mut CaseReader<'_>, core: &Core) -> NodeReport {
     let flags = input.byte();
     let choice = input.byte();
     let own = Some(core.address().cluster).filter(|it| it.get() != 0).unwrap_or(CLUSTER).get();
@@ -122,7 +122,7 @@ fn report(input: &mut CaseReader<'_>, core: &NodeCore) -> NodeReport {
 }
 
 /// Returns a modified copy of the receiver's view. The copy accepts the request `join`, if any.
-fn view(input: &mut CaseReader<'_>, core: &NodeCore, join: Option<JoinRequest>) -> ClusterView {
+fn view(input: &mut CaseReader<'_>, core: &Core, join: Option<JoinRequest>) -> ClusterView {
     let mut view = core.inspector().known_view().clone();
     view.version = Index::new(view.version.get().wrapping_add(input.number()));
     view.members.truncate(view.members.len().saturating_sub(input.below(4)));

@@ -25,8 +25,8 @@ use super::disk;
 use super::input::CaseReader;
 use super::members::{CLUSTER, VOTERS, genesis, incarnation};
 use quorate::internals::{
-    Answer, ClusterView, Contact, ErrorKind, Genesis, Input, Instant, MAX_CHANGES, MemberInput,
-    MemberPlan, NodeCore, NodeIdentity, OldFiles, OpenedMember, Output, Probe, SearchInput,
+    Answer, ClusterView, Contact, Core, ErrorKind, Genesis, Input, Instant, MAX_CHANGES,
+    MemberIdentity, MemberInput, MemberPlan, OldFiles, OpenedMember, Output, Probe, SearchInput,
     SearchMessage, SecretSeed, checksum, create, open,
 };
 use quorate::members::MemberState;
@@ -125,7 +125,7 @@ pub(super) fn check_bytes(data: &[u8]) {
 }
 
 /// Returns the parts of a member that a stranger must not change.
-pub(super) fn observe(core: &NodeCore) -> (MemberState, Term, Index, usize, ClusterView) {
+pub(super) fn observe(core: &Core) -> (MemberState, Term, Index, usize, ClusterView) {
     let status = core.status();
     let view = core.inspector().known_view().clone();
     (status.state, status.term, status.last_index, status.pending_writes, view)
@@ -157,7 +157,7 @@ impl LoneNode {
         if let Some(genesis) = first_stage.genesis() {
             let node = VOTERS[0];
             let boot = SecretSeed(0).boot(1);
-            let identity = NodeIdentity { node, incarnation: incarnation(node), boot };
+            let identity = MemberIdentity { node, incarnation: incarnation(node), boot };
             let plan = MemberPlan { identity, genesis, backup: None, old_files: OldFiles::None };
             create(&config, &plan).unwrap();
         }
@@ -277,7 +277,7 @@ impl LoneNode {
         assert!(!is_member || reopened.incarnation == address.incarnation);
     }
 
-    fn core(&self) -> &NodeCore {
+    fn core(&self) -> &Core {
         &self.member.driver.core
     }
 }

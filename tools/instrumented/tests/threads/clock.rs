@@ -2,16 +2,16 @@
 
 use std::sync::LazyLock;
 
+use crate::base::time::{Instant, nanos};
 use crate::sync::time;
-use crate::time::{Instant, nanos};
 
 static ZERO: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
 
-/// Replaces the clock in `src/node/clock.rs`.
+/// Replaces the clock in `src/base/clock.rs`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NodeClock(());
+pub(crate) struct MonotonicClock(());
 
-impl NodeClock {
+impl MonotonicClock {
     pub(crate) fn start() -> Self {
         Self(())
     }

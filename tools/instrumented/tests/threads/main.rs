@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   src/**              a copy that `build.rs` makes, except for two modules:
-//!   src/sync/           replaced by sync/: the same names, implemented with shuttle
-//!   src/node/clock.rs   replaced by clock.rs, a simulated clock
+//!   src/base/sync/      replaced by sync/: the same names, implemented with shuttle
+//!   src/base/clock.rs   replaced by clock.rs, a simulated clock
 //! ```
 //!
 //! The library therefore needs no feature and no `cfg` for these tests, and they run the released
@@ -25,7 +25,7 @@ mod scenario;
 mod schedules;
 mod sync;
 mod test_effort {
-    include!(concat!(env!("OUT_DIR"), "/threads/src/test_effort.rs"));
+    include!(concat!(env!("OUT_DIR"), "/threads/src/testing/effort.rs"));
 }
 
 include!(concat!(env!("OUT_DIR"), "/threads/src/lib.rs"));

@@ -117,7 +117,7 @@ impl ReferenceJobs {
     // ---- time
 
     pub fn advance(&mut self, term: Term, millis: u64) {
-        self.clock = self.clock + millis;
+        self.clock += millis;
         self.last_tick_term = term;
     }
 
@@ -354,7 +354,7 @@ impl ReferenceJobs {
     ) {
         let policy = self.end_claim(name, ending, at).expect("the job is claimed").policy;
         let job = self.edit(name);
-        job.attempts = job.attempts + 1;
+        job.attempts += 1;
         job.error = Some(reason);
         let max = u64::from(policy.max_backoff);
         let first = u64::from(policy.first_backoff).min(max);

@@ -22,7 +22,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
-use quorate::internals::{Instant, ManagedLease, NodeCore, deadline};
+use quorate::internals::{Core, Instant, ManagedLease, deadline};
 use quorate::{Index, LeaseId, NodeId, Term};
 
 /// The leases of all clients, and the deadlines that their holders rely on.
@@ -250,7 +250,7 @@ impl Leases {
 pub struct LeaseChecker(pub Arc<Mutex<Leases>>);
 
 impl LeaseChecker {
-    fn on_iteration(&self, node: NodeId, core: &NodeCore, clocks: Clocks<'_>) -> CheckOutcome {
+    fn on_iteration(&self, node: NodeId, core: &Core, clocks: Clocks<'_>) -> CheckOutcome {
         let leases = core.machine().leases();
         let (applied, term) = core.machine().applied();
         let all = || (clocks.true_time(), clocks.all().collect());

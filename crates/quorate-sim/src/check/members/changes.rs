@@ -2,13 +2,11 @@
 
 use super::{CheckOutcome, MembersChecker};
 use quorate::NodeId;
-use quorate::internals::{
-    ConfState, Entry, EntryKind, LogPosition, MemberChange, NodeCore, RaftRole,
-};
+use quorate::internals::{ConfState, Core, Entry, EntryKind, LogPosition, MemberChange, RaftRole};
 
 impl MembersChecker {
     /// Checks that a leader is a voter, and checks the changes that it appended after `last`.
-    pub(super) fn check_leader(&self, core: &NodeCore, last: LogPosition) -> CheckOutcome {
+    pub(super) fn check_leader(&self, core: &Core, last: LogPosition) -> CheckOutcome {
         let Some(view) = core.inspect() else { return Ok(()) };
         let id = core.address().node;
         if view.log.role != RaftRole::Leader {
@@ -22,7 +20,7 @@ impl MembersChecker {
         new.try_for_each(|entry| self.check_proposal(core, entry))
     }
 
-    fn check_proposal(&self, core: &NodeCore, entry: &Entry) -> CheckOutcome {
+    fn check_proposal(&self, core: &Core, entry: &Entry) -> CheckOutcome {
         let view = core.inspect().expect("a leader is a member");
         let id = core.address().node;
         let index = entry.index;

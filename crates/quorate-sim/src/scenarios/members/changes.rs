@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, has_uncommitted_change, without_autopilot};
-use quorate::internals::NodeCore;
+use quorate::internals::Core;
 use quorate::members::MemberState;
 
 #[test]
@@ -119,7 +119,7 @@ fn a_new_leader_continues_a_change() {
     let scenario = MemberScenario::new(5);
     scenario.begin(scenario.at("b").remove(scenario.id_of("e")));
     scenario.wait_until(|| scenario.satisfies("a", has_uncommitted_change));
-    let is_pending = |core: &NodeCore| core.machine().members().pending().is_some();
+    let is_pending = |core: &Core| core.machine().members().pending().is_some();
     ["b", "c", "d", "e"].into_iter().for_each(|name| scenario.cut_and_drop("a", name));
     scenario.crash("a").unwrap();
     scenario.advance(ELECTION / 2);

@@ -141,7 +141,7 @@ fn a_diverged_leader_sends_no_snapshot() {
 #[test]
 fn a_check_that_times_out_is_reported_and_does_not_pass() {
     let it = MemberScenario::with(3, with_checks);
-    let status = || it.inspect("a", quorate::internals::NodeCore::status);
+    let status = || it.inspect("a", quorate::internals::Core::status);
     it.await_passed_check("a");
     let passed = status().checked_index;
     assert_eq!(status().counters.incomplete_checks, 0);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate::internals::{NodeCore, Output, Record};
+use quorate::internals::{Core, Output, Record};
 use quorate::members::MemberState;
 use quorate::{Compare, Config, Op, Result};
 
@@ -38,7 +38,7 @@ impl MemberScenario {
 
     /// Writes small values until all running members have only stubs of the large ones.
     fn evict_all(&self) {
-        let has_values = |core: &NodeCore| core.machine().mvcc().value_bytes() > 0;
+        let has_values = |core: &Core| core.machine().mvcc().value_bytes() > 0;
         self.advance(HEARTBEAT);
         while self.names().iter().any(|name| self.satisfies(name, has_values)) {
             self.put("a", 1);
@@ -320,7 +320,7 @@ fn a_member_heals_if_the_leader_has_freed_the_value_of_its_next_entry() {
     scenario.start_and_wait("c");
     scenario.await_state("c", MemberState::Healing);
     scenario.assert_obstacle("c", "a committed entry cannot be applied");
-    let has_key = |it: &NodeCore| it.machine().snapshot().history().records().any(is_k);
+    let has_key = |it: &Core| it.machine().snapshot().history().records().any(is_k);
     assert!(scenario.satisfies("c", has_key), "the entry was applied without its value");
     scenario.await_voter("c");
     scenario.start_and_wait("e");

@@ -5,7 +5,7 @@ use super::{
     without_autopilot,
 };
 use crate::{Builder, Seed};
-use quorate::internals::{NodeCore, RaftRole};
+use quorate::internals::{Core, RaftRole};
 use quorate::members::{MemberRole, MemberState};
 
 /// tikv/pd#11236
@@ -97,7 +97,7 @@ fn a_leader_crashes_before_it_replicates_its_own_removal() {
 /// openraft#1351
 #[test]
 fn adding_and_removing_a_member_at_once_ends_outside_a_joint_state() {
-    let is_promoting = |core: &NodeCore| {
+    let is_promoting = |core: &Core| {
         let pending = core.machine().members().pending();
         pending.is_some_and(|change| change.voters(core.machine().conf()).len() == 4)
     };
@@ -130,7 +130,7 @@ fn a_member_that_is_added_again_never_elects_itself_by_an_old_configuration() {
     let applied = |name| scenario.inspect(name, |core| core.machine().applied());
     assert!(applied("a") < applied("b"));
     scenario.restart("a");
-    let campaigns = |core: &NodeCore| core.status().role != RaftRole::Follower;
+    let campaigns = |core: &Core| core.status().role != RaftRole::Follower;
     assert!(!scenario.run_until(ELECTION * 10, |_| scenario.satisfies("a", campaigns)).unwrap());
     scenario.heal();
     scenario.await_voter("a");

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate::internals::NodeCore;
+use quorate::internals::Core;
 use quorate::{Config, KeyRange, Op};
 
 use super::{ELECTION, MemberScenario, with_snapshots};
@@ -25,7 +25,7 @@ fn put_keys(scenario: &MemberScenario) {
     }
 }
 
-fn has_unfinished_command(core: &NodeCore) -> bool {
+fn has_unfinished_command(core: &Core) -> bool {
     core.machine().unfinished_since().is_some()
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{ELECTION, HEARTBEAT, MemberScenario};
 use quorate::Config;
-use quorate::internals::{NodeCore, with_name};
+use quorate::internals::{Core, with_name};
 use quorate::members::{MemberRole, MemberState};
 
 impl MemberScenario {
@@ -358,7 +358,7 @@ fn a_host_that_a_copy_has_superseded_waits_and_then_takes_its_place_again() {
 
     // The refused node has backed off, and has ended the connections of its member.
     assert!(it.with_machine("c", |node| node.running().unwrap().queues.peers.is_empty()).unwrap());
-    let probes = |core: &NodeCore| core.inspector().counters().probes;
+    let probes = |core: &Core| core.inspector().counters().probes;
     let before = it.inspect("c", probes);
     it.advance(ELECTION * 10);
     assert!(it.inspect("c", probes) - before <= 30);

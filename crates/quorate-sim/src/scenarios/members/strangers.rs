@@ -4,7 +4,7 @@ use super::{ELECTION, MemberScenario, with_snapshots, without_autopilot};
 use crate::rng::{Seed, SimRng};
 use crate::world::stranger::Stranger;
 use quorate::NodeId;
-use quorate::internals::{EnvelopeAddress, EnvelopeBody, Hello, NodeCore};
+use quorate::internals::{Core, EnvelopeAddress, EnvelopeBody, Hello};
 use quorate::members::MemberState;
 
 fn attack(it: &MemberScenario) {
@@ -23,7 +23,7 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
         with_snapshots(without_autopilot(config))
             .max_message_bytes(quorate::internals::MIN_MESSAGE_BYTES)
     });
-    let term = it.inspect("a", NodeCore::term);
+    let term = it.inspect("a", Core::term);
     attack(&it);
     it.crash("c").unwrap();
     it.put("b", 20);
@@ -32,7 +32,7 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
     it.block_on(store.put("large", vec![0; 200 << 10])).unwrap().unwrap();
     it.block_on(store.get("key")).unwrap().unwrap();
     it.advance(ELECTION * 2);
-    assert_eq!(it.inspect("a", NodeCore::term), term);
+    assert_eq!(it.inspect("a", Core::term), term);
     it.with_machine("c", |node| node.disk.set_capacity(Some(node.disk.used()))).unwrap();
     let store = it.store("a").unwrap();
     let large = vec![0; 200 << 10];

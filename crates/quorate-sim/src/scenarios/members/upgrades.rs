@@ -6,7 +6,7 @@ use super::{ELECTION, HEARTBEAT, MemberScenario, without_autopilot};
 use crate::world::process::{InterruptedIo, PowerFailure};
 use crate::{Builder, Seed};
 use quorate::internals::{
-    EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, NodeCore, RELEASE_AFTER_NEXT, TRIAL_FORMAT,
+    Core, EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT,
     encoded_raise, with_formats,
 };
 use quorate::members::MemberState;
@@ -122,12 +122,12 @@ impl MemberScenario {
     }
 }
 
-fn has_raise(core: &NodeCore) -> bool {
+fn has_raise(core: &Core) -> bool {
     let Some(log) = core.inspect().map(|view| view.log) else { return false };
     log.entries.iter().any(|it| it.kind == EntryKind::Normal && encoded_raise(&it.data).is_some())
 }
 
-fn has_risen(core: &NodeCore) -> bool {
+fn has_risen(core: &Core) -> bool {
     core.status().format == TRIAL_FORMAT
 }
 
@@ -221,7 +221,7 @@ fn an_earlier_announcement_of_the_old_release_cancels_the_raise() {
     it.cut_and_drop("a", "b");
     it.cut_and_drop("a", "c");
     it.install("c", THIS_RELEASE, u8::MAX);
-    let agrees = |core: &NodeCore| core.machine().members().agree_to(TRIAL_FORMAT);
+    let agrees = |core: &Core| core.machine().members().agree_to(TRIAL_FORMAT);
     it.wait_until(|| it.satisfies("b", agrees));
     it.wait_until(|| !it.satisfies("b", agrees));
     assert!(!it.satisfies("b", has_raise));
@@ -355,7 +355,7 @@ fn a_backup_of_each_format_founds_a_cluster_of_that_format() {
         assert!(it.block_on(it.store("c").unwrap().get("key")).unwrap().unwrap().kv.is_some());
         it.settle_with_voters("a b c");
         for name in ALL {
-            assert_eq!(it.inspect(name, NodeCore::format), format, "{name}");
+            assert_eq!(it.inspect(name, Core::format), format, "{name}");
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::coverage::RarePath;
 use crate::node::SimNode;
 use crate::world::World;
 use crate::world::machines::running_members;
-use quorate::internals::{NodeCore, RaftRole};
+use quorate::internals::{Core, RaftRole};
 use quorate::members::MemberInfo;
 
 /// The number of times that the operator checks the precondition of a step before it gives up.
@@ -45,7 +45,7 @@ impl Operator {
         }
         self.call_with_retries(None, |members| members.may_stop(member.id)).await;
         let is_recognized = |world: &World, node: &SimNode| {
-            let knows = |(machine, other): (_, &NodeCore)| {
+            let knows = |(machine, other): (_, &Core)| {
                 (machine == node.id || other.inspector().acknowledged_by(member.id) > last)
                     && other.machine().members().version() == version
             };
@@ -82,7 +82,7 @@ impl Operator {
     ) -> Option<MemberInfo> {
         let list = self.repair().await?;
         let member = self.rng.pick(&list.members)?;
-        let is_current = |it: &NodeCore| it.machine().members().version() == list.version;
+        let is_current = |it: &Core| it.machine().members().version() == list.version;
         let holds = |world: &World, node: &SimNode| {
             world.newest().is_some_and(is_current) && condition(world, node)
         };
@@ -111,8 +111,8 @@ impl Operator {
 /// Returns whether no member is down and the leader has no unapplied entry or pending change.
 pub(super) fn is_idle(world: &World) -> bool {
     let replicas = || world.nodes.iter().filter_map(SimNode::core);
-    let term = replicas().map(NodeCore::term).max();
-    let is_idle_leader = |core: &NodeCore| {
+    let term = replicas().map(Core::term).max();
+    let is_idle_leader = |core: &Core| {
         let status = core.status();
         (status.role, Some(status.term), status.applied)
             == (RaftRole::Leader, term, status.last_index)

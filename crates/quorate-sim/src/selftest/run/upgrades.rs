@@ -19,7 +19,7 @@ use crate::failure::Failure;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::world::World;
-use quorate::internals::{Member, NEXT_RELEASE, NodeCore, TRIAL_FORMAT, with_formats};
+use quorate::internals::{Core, Member, NEXT_RELEASE, TRIAL_FORMAT, with_formats};
 use quorate::{Config, Format, FormatRange};
 
 /// The value of `max_format` that holds nothing back.
@@ -122,7 +122,7 @@ impl Rollout {
 
     /// Waits for a while until all members have agreed, and then for about two ticks at most.
     async fn approach_raise(&mut self) {
-        let agrees = |core: &NodeCore| core.machine().members().agree_to(TRIAL_FORMAT);
+        let agrees = |core: &Core| core.machine().members().agree_to(TRIAL_FORMAT);
         for _ in 0..POLLS_PER_ELECTION * 4 {
             let has_agreed = self.cluster.shared.world.lock().newest().is_some_and(agrees);
             if has_agreed {
@@ -156,7 +156,7 @@ fn is_upgraded(node: &SimNode, max_format: u8) -> bool {
     node.settings.formats == NEXT_RELEASE && node.settings.max_format == Some(max_format)
 }
 
-fn has_risen(core: &NodeCore) -> bool {
+fn has_risen(core: &Core) -> bool {
     core.machine().format() == TRIAL_FORMAT
 }
 

@@ -9,8 +9,9 @@ use shuttle::rand::Rng;
 use super::disk::BlockingDisk;
 use super::manual_node::{ManualNode, NullTransport, config, write};
 use super::{LONG_TIMEOUT, assert_responded, join, spawn, while_time_passes};
-use crate::backend::SubmitMode;
-use crate::{NodeId, Result, WriteOutcome, sync};
+use crate::requests::SubmitMode;
+use crate::sync;
+use crate::{NodeId, Result, WriteOutcome};
 
 /// The timeout of `close`, which is shorter than all other timeouts.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(10);

@@ -9,9 +9,9 @@ use shuttle::future::block_on;
 use super::disk::BlockingDisk;
 use super::manual_node::{ManualNode, write};
 use super::{LONG_TIMEOUT, assert_responded, assert_response_counts, join, spawn};
-use crate::backend::SubmitMode;
-use crate::ids::Index;
+use crate::base::ids::Index;
 use crate::node::driver::snapshot_head;
+use crate::requests::SubmitMode;
 
 /// The size of a value that takes more than a third of a segment, in bytes.
 const LARGE_VALUE_BYTES: usize = 30 << 10;

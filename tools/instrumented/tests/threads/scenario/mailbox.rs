@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::manual_node::{ManualNode, submit_read, write};
 use super::{LONG_TIMEOUT, assert_response_counts, join, spawn};
-use crate::backend::{Response, Scheduler, SubmitMode};
+use crate::cluster::io::Output;
 use crate::node::shared::NodeShared;
-use crate::replication::io::Output;
+use crate::requests::{Response, Scheduler, SubmitMode};
 use crate::sync::oneshot::Receiver;
 use crate::transport::EnvelopeReceiver;
 use crate::{Error, NodeId, Result};

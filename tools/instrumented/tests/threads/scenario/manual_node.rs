@@ -9,18 +9,19 @@ use std::time::Duration;
 use super::LONG_TIMEOUT;
 use super::disk::BlockingDisk;
 use crate::api::Store;
-use crate::backend::{Backend, LocalData, Request, Response, Submission, SubmitMode};
-use crate::entry::{ConfState, SnapshotMetadata};
-use crate::ids::{BootId, ClusterId, Incarnation, Index, Term};
+use crate::base::entry::{ConfState, SnapshotMetadata};
+use crate::base::ids::{BootId, ClusterId, Incarnation, Index, Term};
+use crate::cluster::members::{MemberPlan, OldFiles};
+use crate::cluster::replication::MemberIdentity;
 use crate::node::driver::directory::{create_member, first_state};
 use crate::node::shared::NodeShared;
-use crate::replication::NodeIdentity;
-use crate::replication::members::{MemberPlan, OldFiles};
+use crate::requests::{Backend, LocalData, Request, Response, Submission, SubmitMode};
 use crate::state_machine::txn::PutCommand;
 use crate::state_machine::{Command, Genesis, Member};
 use crate::storage::{LockedDirs, StorageOptions};
+use crate::sync;
 use crate::sync::oneshot::Receiver;
-use crate::{Config, Inbox, Lane, Node, NodeId, Peer, Result, Transport, sync};
+use crate::{Config, Inbox, Lane, Node, NodeId, Peer, Result, Transport};
 
 /// A transport that drops all envelopes, because no other member is running.
 pub(super) struct NullTransport;
@@ -60,11 +61,11 @@ pub(super) fn one_of_two(name: &str, disk: &BlockingDisk) -> Config {
     });
     let node = members.iter().find(|it| it.name == name).expect("the name is that of a member").id;
     let identity =
-        NodeIdentity { node, incarnation: Incarnation::new(node.get()), boot: BootId::new(1) };
+        MemberIdentity { node, incarnation: Incarnation::new(node.get()), boot: BootId::new(1) };
     let conf =
         ConfState { voters: members.iter().map(|it| it.id).collect(), ..ConfState::default() };
     let genesis = Genesis {
-        format: crate::format::Format::FIRST,
+        format: crate::base::format::Format::FIRST,
         cluster: ClusterId::new(7),
         members: members.into(),
         metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },

@@ -10,7 +10,7 @@ use shuttle::future::block_on;
 use super::disk::BlockingDisk;
 use super::manual_node::{ManualNode, config, one_of_two};
 use super::{TICK, assert_responded, assert_response_counts, join, spawn, while_time_passes};
-use crate::lifecycle::NodeCore;
+use crate::cluster::lifecycle::Core;
 use crate::sync::{self, time};
 use crate::{Inbox, Lane, Node, NodeId, Peer, Store, Transport};
 
@@ -175,7 +175,7 @@ pub fn both_nodes_close_at_once() {
 /// `close` can return a node that stays open until all calls have ended.
 fn close_during_calls(close: impl FnOnce([Node; 2]) -> Option<Node> + Send + 'static) {
     let mut pair = pair();
-    if pair[1].shared.with_core(NodeCore::successor).is_some() {
+    if pair[1].shared.with_core(Core::successor).is_some() {
         pair.swap(0, 1);
     }
     let disks = pair.each_ref().map(|node| node.disk.clone());

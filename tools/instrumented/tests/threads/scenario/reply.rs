@@ -10,8 +10,8 @@ use shuttle::future::block_on;
 
 use super::manual_node::{ManualNode, submit_read, write};
 use super::{LONG_TIMEOUT, assert_response_counts, join, spawn, wait_for_all_responses};
-use crate::backend::{Scheduler, SubmitMode};
 use crate::kv::Put;
+use crate::requests::{Scheduler, SubmitMode};
 use crate::sync::time;
 use crate::{Error, Store};
 

@@ -1,9 +1,9 @@
-//! Replaces `src/sync/mod.rs` with primitives that are built on shuttle.
+//! Replaces `src/base/sync/mod.rs` with primitives that are built on shuttle.
 //!
 //! At every call to a primitive, the scheduler may switch to another thread.
 //!
 //! ```text
-//!   src/sync/mod.rs              here
+//!   src/base/sync/mod.rs              here
 //!   parking_lot                  lock.rs      shuttle's mutex and condition variable
 //!   std::sync::atomic            shuttle's atomics, which are always sequentially consistent
 //!   std::sync::OnceLock          once.rs

@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError};
 use shuttle::sync::{Condvar, Mutex, MutexGuard};
 
 use super::time::{self, Sleeper};
-use crate::time::Instant;
+use crate::base::time::Instant;
 
 /// A value with a mutex, and a condition variable that is notified of every change.
 #[derive(Debug, Default)]

@@ -1,0 +1,233 @@
+//! The administrator's side: each call opens a link, and sends one request.
+
+use std::fmt;
+use std::io::{Read, Write};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::frame::{AdminReply, AdminRequest, DATA_BYTES};
+use super::pipe::{Pipe, PipeSide, pipe};
+use super::{NodeSummary, Overview};
+use crate::admin::stopped::{StateQuery, StateRow};
+use crate::api::call::unexpected_response;
+use crate::base::format::FormatRange;
+use crate::base::ids::NodeId;
+use crate::client::{
+    ClientFrame, Connector, Link, LinkStream, MAX_MEMBER_FRAME_BYTES, MemberFrame, MemberMessage,
+};
+use crate::error::{Error, ErrorKind, Result};
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Sends the requests of an operator to one node, over its port for [clients](crate::client).
+///
+/// All calls block. Each has a link of its own, and is never repeated. A call that only reads
+/// needs no quorum, and shows only the keys that the client may read. The other calls need the
+/// right to [administer](crate::Access::administration), and the node logs them with the name of
+/// the client. `quorate_tcp::administer` creates this type for TCP.
+///
+/// # Errors
+///
+/// - [`is_permission_denied`](Error::is_permission_denied) if the node refuses the client or the
+///   request. Nothing has changed.
+/// - [`is_unavailable`](Error::is_unavailable) or [`is_timeout`](Error::is_timeout) if the link
+///   fails. [`is_unknown`](Error::is_unknown) tells whether a change may still take effect.
+/// - [`is_overloaded`](Error::is_overloaded) if the node runs 4 such calls already, or 8 for a
+///   client with the right to administer.
+///
+/// ```no_run
+/// # fn example(admin: quorate::admin::Admin) -> quorate::Result<()> {
+/// if admin.summary()?.state == quorate::members::MemberState::Searching {
+///     admin.found()?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Admin {
+    connector: Arc<dyn Connector>,
+    timeout: Duration,
+}
+
+impl Admin {
+    /// Creates a handle for the node at [position](Link::position) 0 of a connector.
+    pub fn new(connector: impl Connector) -> Self {
+        Self { connector: Arc::new(connector), timeout: DEFAULT_TIMEOUT }
+    }
+
+    /// Sets how long the node may be silent before a call fails. The default is 10 seconds.
+    ///
+    /// A node that works on a long request answers a ping each second, so use at least 2 seconds.
+    #[must_use]
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Returns the state of the node, its members and its alarms.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`].
+    pub fn summary(&self) -> Result<NodeSummary> {
+        match receive(&self.start(&AdminRequest::Summary)?)? {
+            AdminReply::Summary(summary) => Ok(*summary),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    /// Like [`Monitor::overview`](super::Monitor::overview), but examines all keys, and copies up
+    /// to 32 MiB.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`].
+    pub fn overview(&self) -> Result<Overview> {
+        match receive(&self.start(&AdminRequest::Overview)?)? {
+            AdminReply::Overview(overview) => Ok(*overview),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    /// Calls `visit` with each result of a query on the node's own state, until it breaks.
+    ///
+    /// The node gives up if `visit` blocks for a minute.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`] and of [`StoredState::query`](crate::inspect::StoredState::query),
+    /// and [`is_too_large`](Error::is_too_large) if the locks or the prefixes exceed 32 MiB.
+    pub fn query(
+        &self,
+        query: &StateQuery,
+        mut visit: impl FnMut(StateRow) -> ControlFlow<()>,
+    ) -> Result<()> {
+        let pipe = self.start(&AdminRequest::Query(query.clone()))?;
+        loop {
+            let flow = match receive(&pipe)? {
+                AdminReply::Row(row) => visit(row),
+                AdminReply::Done => return Ok(()),
+                _ => return Err(unexpected_response()),
+            };
+            if flow.is_break() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Writes a [backup](crate::Node::backup) of the node to `writer`, and flushes it.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`] and of [`Node::backup_to`](crate::Node::backup_to).
+    pub fn backup(&self, mut writer: impl Write) -> Result<()> {
+        let pipe = self.start(&AdminRequest::Backup)?;
+        let failed = |error| Error::io("cannot write the backup", error);
+        loop {
+            match receive(&pipe)? {
+                AdminReply::Data(bytes) => writer.write_all(&bytes).map_err(failed)?,
+                AdminReply::Done => return writer.flush().map_err(failed),
+                _ => return Err(unexpected_response()),
+            }
+        }
+    }
+
+    /// Lets the node [found a cluster](crate::Node::found).
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`] and of [`Node::found`](crate::Node::found).
+    pub fn found(&self) -> Result<()> {
+        finish(&self.start(&AdminRequest::Found(None))?)
+    }
+
+    /// Uploads a backup of `bytes` bytes, and lets the node found a cluster from it.
+    ///
+    /// The node keeps the upload in its data directory until the call ends.
+    ///
+    /// # Errors
+    ///
+    /// - The errors of [`Admin`] and of [`Node::found_from`](crate::Node::found_from).
+    /// - [`is_io`](Error::is_io) if `backup` fails or is too short. Nothing has changed.
+    /// - [`is_no_space`](Error::is_no_space) unless the node has room for three times the backup.
+    pub fn found_from(&self, mut backup: impl Read, bytes: u64) -> Result<()> {
+        let pipe = self.start(&AdminRequest::Found(Some(bytes)))?;
+        let AdminReply::Ready = receive(&pipe)? else { return Err(unexpected_response()) };
+        let mut left = bytes;
+        while left > 0 {
+            let mut data = vec![0; usize::try_from(left).unwrap_or(DATA_BYTES).min(DATA_BYTES)];
+            backup.read_exact(&mut data).map_err(|it| Error::io("cannot read the backup", it))?;
+            left -= data.len() as u64;
+            // The node may have sent the reason why it has ended the link.
+            pipe.send(&Bytes::from(data)).map_err(|error| receive(&pipe).err().unwrap_or(error))?;
+        }
+        finish(&pipe)
+    }
+
+    /// Removes a member.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`] and of [`Members::remove`](crate::members::Members::remove).
+    pub fn remove_member(&self, id: NodeId) -> Result<()> {
+        finish(&self.start(&AdminRequest::RemoveMember(id))?)
+    }
+
+    /// Sets the number of voters.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`] and of [`Members::set_voters`](crate::members::Members::set_voters).
+    pub fn set_voters(&self, count: usize) -> Result<()> {
+        finish(&self.start(&AdminRequest::SetVoters(count))?)
+    }
+
+    /// Lets the node, which must be the leader, transfer the leadership.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin`] and of [`Node::transfer_leader`](crate::Node::transfer_leader).
+    pub fn transfer_leader(&self, to: NodeId) -> Result<()> {
+        finish(&self.start(&AdminRequest::TransferLeader(to))?)
+    }
+
+    /// Opens a link, and sends the request once the node has accepted the link.
+    fn start(&self, request: &AdminRequest) -> Result<Pipe> {
+        let side = PipeSide::Administrator(self.timeout);
+        let (pipe, link) = pipe(LinkStream::default(), side, MAX_MEMBER_FRAME_BYTES);
+        pipe.send(&ClientFrame::Administer { formats: FormatRange::SUPPORTED })?;
+        self.connector.open(Link::new(link));
+        match MemberFrame::decode(pipe.receive_bytes()?).map(|frame| frame.message) {
+            Ok(MemberMessage::Reply { .. }) => pipe.send(request).map(|()| pipe),
+            Ok(MemberMessage::Refused(error)) => Err(error),
+            _ => {
+                let text = "the peer is not the port of a member for clients";
+                Err(Error::new(ErrorKind::Unavailable, text))
+            }
+        }
+    }
+}
+
+fn receive(pipe: &Pipe) -> Result<AdminReply> {
+    match pipe.receive()? {
+        AdminReply::Failed(error) => Err(error),
+        reply => Ok(reply),
+    }
+}
+
+/// Waits for the result of a change, which continues on the node if the link fails.
+fn finish(pipe: &Pipe) -> Result<()> {
+    match pipe.receive().map_err(Error::with_unknown_outcome)? {
+        AdminReply::Done => Ok(()),
+        AdminReply::Failed(error) => Err(error),
+        _ => Err(unexpected_response().with_unknown_outcome()),
+    }
+}
+
+impl fmt::Debug for Admin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admin").field("timeout", &self.timeout).finish_non_exhaustive()
+    }
+}

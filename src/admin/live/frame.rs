@@ -1,0 +1,91 @@
+//! The frames of the link of an administrator. Each link carries one request.
+//!
+//! ```text
+//!   administrator                       node
+//!   ClientFrame::Administer  ────────►
+//!                            ◄────────  MemberFrame: accepted, or refused
+//!   AdminRequest             ────────►  checks the access
+//!                            ◄────────  Ready          only for an upload
+//!   Data, Data, ..           ────────►
+//!                            ◄────────  results, and then Done or Failed
+//! ```
+
+use std::fmt;
+
+use bytes::Bytes;
+
+use super::{NodeSummary, Overview};
+use crate::admin::stopped::{StateQuery, StateRow};
+use crate::base::codec::impl_encode;
+use crate::base::ids::NodeId;
+use crate::error::Error;
+
+/// The size of a part of a backup.
+pub(super) const DATA_BYTES: usize = 32 << 10;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum AdminRequest {
+    Summary,
+    Overview,
+    Query(StateQuery),
+    Backup,
+    /// With the size of the backup to upload, if there is one.
+    Found(Option<u64>),
+    RemoveMember(NodeId),
+    SetVoters(usize),
+    TransferLeader(NodeId),
+}
+
+impl_encode!(enum AdminRequest {
+    1: Summary,
+    2: Overview,
+    3: Query(query),
+    4: Backup,
+    5: Found(bytes),
+    6: RemoveMember(id),
+    7: SetVoters(count),
+    8: TransferLeader(id),
+});
+
+impl AdminRequest {
+    pub(super) fn needs_administration(&self) -> bool {
+        !matches!(self, Self::Summary | Self::Overview | Self::Query(_))
+    }
+}
+
+/// Continues the sentence "The client may not".
+impl fmt::Display for AdminRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Summary | Self::Overview | Self::Query(_) => f.write_str("inspect the node"),
+            Self::Backup => f.write_str("make a backup"),
+            Self::Found(None) => f.write_str("found a cluster"),
+            Self::Found(Some(_)) => f.write_str("found a cluster from a backup"),
+            Self::RemoveMember(id) => write!(f, "remove the member {id}"),
+            Self::SetVoters(count) => write!(f, "set the number of voters to {count}"),
+            Self::TransferLeader(id) => write!(f, "transfer the leadership to {id}"),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) enum AdminReply {
+    Done,
+    Failed(Error),
+    /// The node waits for the upload.
+    Ready,
+    Data(Bytes),
+    Row(StateRow),
+    Summary(Box<NodeSummary>),
+    Overview(Box<Overview>),
+}
+
+impl_encode!(enum AdminReply {
+    1: Done,
+    2: Failed(error),
+    3: Ready,
+    4: Data(bytes),
+    5: Row(row),
+    6: Summary(summary),
+    7: Overview(overview),
+});

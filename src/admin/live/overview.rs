@@ -1,0 +1,340 @@
+//! Finds the locks, queues, schedules and shards among the keys, within a budget.
+//!
+//! Their keys are reserved keys of some scope (`state_machine/reserved.rs`), and no list of the
+//! scopes exists. So a scan reads the reserved keys without a scope first, and then all other keys
+//! in order. It counts the jobs of a queue without reading them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::summary::{Alarm, NodeSummary};
+use super::{MAX_RESULT_BYTES, Monitor};
+use crate::admin::stopped::{LockEntry, ROW_BYTES, StateView, is_contender};
+use crate::api::Store;
+use crate::base::codec::impl_encode;
+use crate::base::ids::{LeaseId, Revision};
+use crate::coordination::ScheduleSummary;
+use crate::error::Result;
+use crate::mvcc::{KeyRange, KeyValue, RESERVED_MARKER, RangeSet};
+use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState};
+use crate::state_machine::reserved::{ReservedKey, ReservedKind};
+
+/// The number of keys that a scan takes from the index at a time.
+const CHUNK_KEYS: usize = 256;
+
+/// What a queue counts among the keys, however many jobs it has.
+const QUEUE_KEYS: usize = 25;
+
+/// What runs in a cluster: see [`Monitor::overview`].
+///
+/// It contains no values, and no error texts of jobs. Invalid UTF-8 in a name is replaced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct Overview {
+    /// The node, the members and the alarms.
+    pub node: NodeSummary,
+    /// The locks, semaphores and elections that have a holder, by name.
+    pub locks: Vec<LockSummary>,
+    /// The queues that have jobs, or remember the ids of finished ones.
+    pub queues: Vec<QueueSummary>,
+    /// The schedules.
+    pub schedules: Vec<ScheduleSummary>,
+    /// The sets of shards.
+    pub shards: Vec<ShardsSummary>,
+    /// What the lists lack, in words. Empty if they are complete.
+    pub omitted: Vec<String>,
+}
+
+/// A lock, a semaphore or an election in an [`Overview`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct LockSummary {
+    /// The name, with the prefix of its scope.
+    pub name: String,
+    /// The [kind](crate::inspect::ContenderKind) of the first holder.
+    pub kind: String,
+    /// The holders, or the leader.
+    pub holders: Vec<ContenderSummary>,
+    /// The waiters, in their order.
+    pub waiters: Vec<ContenderSummary>,
+}
+
+/// A holder or a waiter in a [`LockSummary`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct ContenderSummary {
+    /// The name of its member, unless it is a client or the member is gone.
+    pub member: Option<String>,
+    /// The name of its client.
+    pub client: Option<String>,
+    /// The lease of its session.
+    pub lease: LeaseId,
+    /// Its fencing token.
+    pub token: Revision,
+}
+
+/// A queue in an [`Overview`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct QueueSummary {
+    /// The prefix of its scope.
+    pub scope: String,
+    /// The name.
+    pub name: String,
+    /// The number of jobs that wait for the end of their delay or their backoff.
+    pub delayed: u64,
+    /// The number of jobs that wait for a worker.
+    pub ready: u64,
+    /// The number of jobs that workers have.
+    pub claimed: u64,
+    /// The number of dead letters.
+    pub dead: u64,
+    /// The id and the [age](crate::queue::JobInfo::age) of the oldest ready job, among the first
+    /// 256 ids. Generated ids are in the order in which the jobs were enqueued.
+    pub oldest: Option<(String, Duration)>,
+}
+
+/// A set of shards in an [`Overview`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct ShardsSummary {
+    /// The name, with the prefix of its scope.
+    pub name: String,
+    /// The number of shards.
+    pub count: u64,
+    /// The shards of each worker that owns any, in ascending order.
+    pub workers: BTreeMap<String, Vec<u64>>,
+}
+
+impl_encode!(struct Overview { node, locks, queues, schedules, shards, omitted });
+impl_encode!(struct LockSummary { name, kind, holders, waiters });
+impl_encode!(struct ContenderSummary { member, client, lease, token });
+impl_encode!(struct QueueSummary { scope, name, delayed, ready, claimed, dead, oldest });
+impl_encode!(struct ShardsSummary { name, count, workers });
+
+/// What a scan may still spend.
+#[derive(Clone, Copy)]
+pub(super) struct ScanLimits {
+    keys: usize,
+    /// With fewer keys left, a scan skips the rest of each large directory of ordinary keys.
+    skips_below: usize,
+    bytes: usize,
+}
+
+impl ScanLimits {
+    pub(super) const BRIEF: Self = Self { keys: 50_000, skips_below: 40_000, bytes: 8 << 20 };
+    pub(super) const COMPLETE: Self =
+        Self { keys: usize::MAX, skips_below: 0, bytes: MAX_RESULT_BYTES };
+}
+
+/// Returns the overview of the keys that `store` may read.
+pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Result<Overview> {
+    let mut node = NodeSummary::new(monitor)?;
+    let view = monitor.view(store)?;
+    let now = monitor.node.lease_clock()?;
+    let (items, queues, omitted) = Default::default();
+    let mut scan = KeyScan { view: &view, now, limits, items, queues, omitted };
+    let unscoped = KeyRange::prefix(RESERVED_MARKER);
+    let after = KeyRange::starting_at(unscoped.end().expect("the marker ends with a slash"));
+    for part in [unscoped, (..RESERVED_MARKER).into(), after] {
+        RangeSet::of(&part)
+            .intersection(&view.readable)
+            .ranges()
+            .try_for_each(|it| scan.read(&it))?;
+    }
+    let KeyScan { items, queues, mut omitted, .. } = scan;
+    let (others, contenders) = items.into_iter().partition(is_listed);
+    let others = view.load_values(others).unwrap_or_else(|error| {
+        omitted.push(format!("all schedules and shards: {error}"));
+        Vec::new()
+    });
+    let locks =
+        group_locks(&view.list_locks(contenders, &|leases| monitor.node.clients_of(leases)));
+    let (schedules, shards) = schedules_and_shards(&others);
+    node.alarms.extend(queues.iter().filter(|queue| queue.dead > 0).take(5).map(|queue| {
+        let QueueSummary { scope, name, dead, .. } = queue;
+        let remedy = "read their errors with `quorate queues list`, and retry or delete them";
+        Alarm::new(format!("the queue \"{scope}{name}\" has dead jobs: {dead}"), remedy)
+    }));
+    Ok(Overview { node, locks, queues, schedules, shards, omitted })
+}
+
+struct KeyScan<'a> {
+    view: &'a StateView,
+    /// The time of the lease clock.
+    now: u64,
+    limits: ScanLimits,
+    /// The keys of contenders, schedules and shards.
+    items: Vec<KeyValue>,
+    queues: Vec<QueueSummary>,
+    omitted: Vec<String>,
+}
+
+impl KeyScan<'_> {
+    fn read(&mut self, range: &KeyRange) -> Result<()> {
+        let mut after = None;
+        while !self.is_exhausted() {
+            let chunk = self.view.pin.chunk(range, after.as_deref(), CHUNK_KEYS)?;
+            let Some(last) = self.read_chunk(&chunk)? else { break };
+            if self.is_exhausted() {
+                self.give_up_at(&last);
+            }
+            after = Some(last);
+        }
+        Ok(())
+    }
+
+    fn give_up_at(&mut self, last: &[u8]) {
+        // With a part of its keys, a lock could show a waiter as its holder.
+        let cut = directory_of(last);
+        self.items.retain(|kv| directory_of(kv.key()) != cut);
+        let scopes = if last.starts_with(RESERVED_MARKER) { ", and all scopes" } else { "" };
+        self.omitted.push(format!("the keys from about {} on{scopes}", show(last)));
+    }
+
+    fn is_exhausted(&self) -> bool {
+        self.limits.keys == 0 || self.limits.bytes == 0
+    }
+
+    /// Returns the key after which the scan continues, or `None` if the chunk is empty.
+    fn read_chunk(&mut self, chunk: &[KeyValue]) -> Result<Option<Bytes>> {
+        let found = self.items.len();
+        for kv in chunk {
+            self.spend(1, 0);
+            if let Some((directory, _)) = ReservedKind::Queue.split(kv.key()) {
+                if self.view.readable.covers(&KeyRange::prefix(directory)) {
+                    self.add_queue(directory)?;
+                }
+                return Ok(Some([directory, &[u8::MAX]].concat().max(kv.key().to_vec()).into()));
+            }
+            if is_listed(kv) || is_contender(kv) {
+                let item = if is_listed(kv) { kv.clone() } else { kv.clone().without_value() };
+                self.spend(0, item.key().len() + item.value_len() + ROW_BYTES);
+                self.items.push(item);
+            }
+            if self.is_exhausted() {
+                return Ok(Some(Bytes::copy_from_slice(kv.key())));
+            }
+        }
+        let Some(last) = chunk.last().map(KeyValue::key) else { return Ok(None) };
+        let directory = parent(last);
+        // The reserved keys of a scope follow all its text keys.
+        let reserved = [directory, &[u8::MAX]].concat();
+        let is_large = chunk.len() == CHUNK_KEYS
+            && self.items.len() == found
+            && chunk[0].key().starts_with(directory);
+        let may_skip = self.limits.keys < self.limits.skips_below && !directory.is_empty();
+        if is_large && may_skip && last < &reserved[..] {
+            let key = show(last);
+            let directory = show(directory);
+            self.omitted.push(format!("the scopes in {directory} after {key}"));
+            return Ok(Some(reserved.into()));
+        }
+        Ok(Some(Bytes::copy_from_slice(last)))
+    }
+
+    fn spend(&mut self, keys: usize, bytes: usize) {
+        self.limits.keys = self.limits.keys.saturating_sub(keys);
+        self.limits.bytes = self.limits.bytes.saturating_sub(bytes);
+    }
+
+    fn add_queue(&mut self, directory: &[u8]) -> Result<()> {
+        let range = |state| KeyRange::prefix(JobPart::State(state).prefix(directory));
+        let ready = self.view.pin.chunk(&range(JobState::Ready), None, CHUNK_KEYS)?;
+        let oldest = ready.iter().min_by_key(|kv| JobRecord::of(kv).since).and_then(|kv| {
+            let age = Duration::from_millis(self.now.saturating_sub(JobRecord::of(kv).since));
+            Some((text(JobKey::parse(kv.key())?.0.id), age))
+        });
+        let names = directory.len() + oldest.as_ref().map_or(0, |(id, _)| id.len());
+        self.spend(QUEUE_KEYS, names + ROW_BYTES);
+        let key = ReservedKey::parse(directory).expect("it is the directory of a queue");
+        let queue = QueueSummary {
+            scope: text(key.scope),
+            name: text(&key.name),
+            delayed: self.view.count(range(JobState::Delayed))?,
+            ready: self.view.count(range(JobState::Ready))?,
+            claimed: self.view.count(range(JobState::Claimed))?,
+            dead: self.view.count(range(JobState::Dead))?,
+            oldest,
+        };
+        self.queues.push(queue);
+        Ok(())
+    }
+}
+
+/// Returns a key up to its last slash.
+fn parent(key: &[u8]) -> &[u8] {
+    &key[..key.iter().rposition(|it| *it == b'/').map_or(0, |at| at + 1)]
+}
+
+/// Returns the prefix that a key shares with the other keys of its lock or its shards.
+fn directory_of(key: &[u8]) -> &[u8] {
+    ReservedKey::parse(key).map_or_else(|| parent(key), |it| &key[..key.len() - it.rest.len()])
+}
+
+/// Returns the start of a key in quotation marks.
+fn show(key: &[u8]) -> String {
+    format!("\"{}\"", key[..key.len().min(100)].escape_ascii())
+}
+
+/// Returns whether a key is a schedule, or the count or an owner of shards.
+fn is_listed(kv: &KeyValue) -> bool {
+    ReservedKey::parse(kv.key()).is_some_and(|key| match key.kind {
+        ReservedKind::Schedule => true,
+        ReservedKind::Shards => key.rest == b"count" || key.rest.starts_with(b"owners/"),
+        _ => false,
+    })
+}
+
+fn group_locks(entries: &[LockEntry]) -> Vec<LockSummary> {
+    let describe = |LockEntry { contender, .. }: &LockEntry| ContenderSummary {
+        member: contender.member_name.clone(),
+        client: contender.client.clone(),
+        lease: contender.lease,
+        token: contender.token,
+    };
+    let kind = |entry: &LockEntry| ReservedKey::parse(&entry.contender.key).map(|key| key.kind);
+    let locks = entries.chunk_by(|a, b| a.name == b.name && kind(a) == kind(b));
+    let summarize = |entries: &[LockEntry]| LockSummary {
+        name: text(&entries[0].name),
+        kind: entries[0].kind.to_string(),
+        holders: entries.iter().filter(|it| it.is_holder).map(describe).collect(),
+        waiters: entries.iter().filter(|it| !it.is_holder).map(describe).collect(),
+    };
+    locks.map(summarize).collect()
+}
+
+fn schedules_and_shards(kvs: &[KeyValue]) -> (Vec<ScheduleSummary>, Vec<ShardsSummary>) {
+    let mut schedules = Vec::new();
+    let mut sets = BTreeMap::<String, ShardsSummary>::new();
+    let number = |digits: &[u8]| str::from_utf8(digits).ok()?.parse::<u64>().ok();
+    for (kv, key) in kvs.iter().filter_map(|kv| Some((kv, ReservedKey::parse(kv.key())?))) {
+        let name = text(&[key.scope, &key.name].concat());
+        if key.kind == ReservedKind::Schedule {
+            schedules.push(ScheduleSummary::new(name, kv.value_bytes()));
+            continue;
+        }
+        let set = sets.entry(name).or_default();
+        match key.rest.strip_prefix(b"owners/") {
+            Some(index) => set.workers.entry(text(kv.value())).or_default().extend(number(index)),
+            None => set.count = number(kv.value()).unwrap_or(0),
+        }
+    }
+    schedules.sort_by(|a, b| a.name.cmp(&b.name));
+    let named = |(name, mut set): (String, ShardsSummary)| {
+        set.workers.values_mut().for_each(|shards| shards.sort_unstable());
+        ShardsSummary { name, ..set }
+    };
+    (schedules, sets.into_iter().map(named).collect())
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

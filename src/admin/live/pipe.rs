@@ -1,0 +1,219 @@
+//! Lets a thread send and receive the frames of a link with blocking calls.
+//!
+//! An administrator sends a ping each second while it waits, and the node's end of the link answers
+//! it. So a request can take long, and a node that hangs is still noticed.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::base::clock::MonotonicClock;
+use crate::base::codec::{ByteReader, Encode, decode_all};
+use crate::base::sync::Mutex;
+use crate::base::sync::channel::{self, Receiver, Sender};
+use crate::base::time::Instant;
+use crate::client::{LinkEnd, LinkFailure, LinkStream, MAX_WINDOW_BYTES};
+use crate::error::{Error, ErrorKind, Result};
+use crate::node::BlockingCall;
+use crate::transport::Lane;
+
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A transport ends a link after ten times this without traffic.
+const LINK_PERIOD: Duration = Duration::from_secs(6);
+
+/// The side of a link, and how long its thread waits.
+#[derive(Clone, Copy)]
+pub(super) enum PipeSide {
+    /// Waits until the node has been silent for this long.
+    Administrator(Duration),
+    /// Waits for this long for each frame, whether there are pings or not.
+    Node(Duration),
+}
+
+struct PipeState {
+    stream: LinkStream,
+    waker: Option<Waker>,
+    received_at: Instant,
+    must_ping: bool,
+    /// Whether the thread has dropped its [`Pipe`].
+    is_finished: bool,
+    /// Why the link has ended.
+    failure: Option<String>,
+}
+
+/// The end for the thread. Dropping it ends the link once the frames are sent.
+pub(super) struct Pipe {
+    state: Arc<Mutex<PipeState>>,
+    changed: Receiver<()>,
+    clock: MonotonicClock,
+    side: PipeSide,
+}
+
+/// The end for the transport.
+pub(super) struct PipeLink {
+    state: Arc<Mutex<PipeState>>,
+    changed: Sender<()>,
+    clock: MonotonicClock,
+    side: PipeSide,
+    max_frame_bytes: usize,
+    /// The thread of a node. It starts when it is first polled.
+    pub(super) work: Option<BlockingCall<()>>,
+}
+
+pub(super) fn pipe(stream: LinkStream, side: PipeSide, max_frame_bytes: usize) -> (Pipe, PipeLink) {
+    let (waker, received_at, must_ping, is_finished, failure) = Default::default();
+    let state = PipeState { stream, waker, received_at, must_ping, is_finished, failure };
+    let state = Arc::new(Mutex::new(state));
+    let clock = MonotonicClock::start();
+    let (signal, changed) = channel::bounded(1);
+    let thread = Pipe { state: Arc::clone(&state), changed, clock, side };
+    (thread, PipeLink { state, changed: signal, clock, side, max_frame_bytes, work: None })
+}
+
+impl Pipe {
+    /// Sends a frame, after the earlier ones have left.
+    pub(super) fn send(&self, frame: &impl Encode) -> Result<()> {
+        self.wait(|it| {
+            (it.failure.is_none() && it.stream.has_room())
+                .then(|| it.stream.send(Lane::Bulk, frame))
+        })
+    }
+
+    pub(super) fn receive_bytes(&self) -> Result<Bytes> {
+        self.wait(|state| state.stream.next_frame(Lane::Bulk))
+    }
+
+    pub(super) fn receive<T: Encode>(&self) -> Result<T> {
+        decode_all(ByteReader::new(self.receive_bytes()?), "frame").map_err(|cause| {
+            Error::invalid("the other side has sent an invalid frame").because(cause)
+        })
+    }
+
+    fn wait<T>(&self, mut attempt: impl FnMut(&mut PipeState) -> Option<T>) -> Result<T> {
+        let started_at = self.clock.now();
+        let mut ping_at = started_at.after(PING_INTERVAL);
+        loop {
+            let mut state = self.state.lock();
+            let now = self.clock.now();
+            let result = attempt(&mut state);
+            let (since, limit) = match self.side {
+                PipeSide::Administrator(limit) => {
+                    if now >= ping_at {
+                        state.must_ping = true;
+                        ping_at = now.after(PING_INTERVAL);
+                    }
+                    (started_at.max(state.received_at), limit)
+                }
+                PipeSide::Node(limit) => (started_at, limit),
+            };
+            let has_output = result.is_some() || state.must_ping;
+            let waker = state.waker.take_if(|_| has_output);
+            let failure = state.failure.clone();
+            drop(state);
+            waker.into_iter().for_each(Waker::wake);
+            match (result, failure) {
+                (Some(result), _) => return Ok(result),
+                (None, Some(reason)) => return Err(Error::new(ErrorKind::Unavailable, reason)),
+                (None, None) if now.since(since) >= limit => {
+                    let text = format!("the other side has not responded for {limit:?}");
+                    return Err(Error::new(ErrorKind::Timeout, text));
+                }
+                // The next round finds out what has changed.
+                (None, None) => _ = self.changed.recv_timeout(PING_INTERVAL.min(limit) / 4),
+            }
+        }
+    }
+}
+
+impl Drop for Pipe {
+    fn drop(&mut self) {
+        let mut state = self.state.lock();
+        state.is_finished = true;
+        let waker = state.waker.take();
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl PipeLink {
+    fn is_node(&self) -> bool {
+        matches!(self.side, PipeSide::Node(_))
+    }
+
+    fn signal(&self) {
+        // This fails if the thread has a signal already, or has ended.
+        let _ = self.changed.try_send(());
+    }
+}
+
+impl LinkEnd for PipeLink {
+    fn receive(&mut self, bytes: &[u8]) {
+        let mut state = self.state.lock();
+        state.received_at = self.clock.now();
+        state.stream.receive(bytes, self.max_frame_bytes);
+        while state.stream.next_frame(Lane::Urgent).is_some() {
+            state.must_ping |= self.is_node();
+        }
+        if let Err(cause) = state.stream.check() {
+            let reason = format!("the peer is not the port of a member for clients: {cause}");
+            state.failure.get_or_insert(reason);
+        }
+        drop(state);
+        self.signal();
+    }
+
+    fn wants_input(&self) -> bool {
+        self.state.lock().stream.unread_bytes() < self.max_frame_bytes + 2 * MAX_WINDOW_BYTES
+    }
+
+    fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        // If the thread cannot start, its pipe is dropped, which ends the link.
+        drop(self.work.take_if(|work| Pin::new(work).poll(context).is_ready()));
+        let waker = context.waker().clone();
+        let mut state = self.state.lock();
+        if std::mem::take(&mut state.must_ping) {
+            state.stream.send(Lane::Urgent, &true);
+        }
+        let output = state.stream.take_output(self.clock.now(), LINK_PERIOD);
+        let has_ended = state.is_finished && (state.stream.unsent_bytes() == 0 || !self.is_node());
+        if output.is_none() && !has_ended && state.failure.is_none() {
+            let _previous = state.waker.replace(waker);
+            drop(state);
+            return Poll::Pending;
+        }
+        drop(state);
+        self.signal();
+        Poll::Ready(output)
+    }
+
+    fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let waker = context.waker().clone();
+        let mut state = self.state.lock();
+        // The last frames of a node are its result, which the transport should still write.
+        if state.is_finished && !self.is_node() {
+            return Poll::Ready(());
+        }
+        let _previous = state.waker.replace(waker);
+        drop(state);
+        Poll::Pending
+    }
+
+    fn election_timeout(&self) -> Duration {
+        LINK_PERIOD
+    }
+
+    fn fail(&mut self, failure: LinkFailure) {
+        self.state.lock().failure.get_or_insert(failure.reason);
+        self.signal();
+    }
+}
+
+impl Drop for PipeLink {
+    fn drop(&mut self) {
+        self.fail(LinkFailure::temporary("the connection was closed"));
+    }
+}

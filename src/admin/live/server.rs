@@ -1,0 +1,174 @@
+//! The node's side: checks the request of an administrator, and runs it on a thread of its own.
+
+use std::io::{self, Write};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Monitor;
+use super::frame::{AdminReply, AdminRequest, DATA_BYTES};
+use super::overview::{ScanLimits, scan};
+use super::pipe::{Pipe, PipeSide, pipe};
+use super::summary::NodeSummary;
+use crate::admin::stopped::StateQuery;
+use crate::api::{Members, Store, found, transfer_leader};
+use crate::base::members::MemberState;
+use crate::base::sync::atomic::{AtomicUsize, Ordering};
+use crate::client::{
+    AdminAcceptor, LinkEnd, LinkStream, MemberFrame, MemberMessage, log_administration,
+};
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::KeyRange;
+use crate::node::BlockingCall;
+use crate::requests::Response;
+use crate::transport::Lane;
+
+/// The number of calls that run at once. Clients without the right to administer get half.
+const MAX_CALLS: usize = 8;
+
+/// How long a call waits for its client. It keeps a thread and old versions meanwhile.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) struct AdminServer {
+    monitor: Monitor,
+    calls: Arc<AtomicUsize>,
+}
+
+impl AdminServer {
+    pub(super) fn new(monitor: Monitor) -> Self {
+        Self { monitor, calls: Arc::default() }
+    }
+}
+
+impl AdminAcceptor for AdminServer {
+    fn accept(&self, name: &Bytes, store: &Store, mut stream: LinkStream) -> Box<dyn LinkEnd> {
+        let limit = if store.scope().may_administer() { MAX_CALLS } else { MAX_CALLS / 2 };
+        let has_room = self.calls.fetch_add(1, Ordering::Relaxed) < limit;
+        let message = if has_room {
+            MemberMessage::Reply { id: 0, response: Response::Done }
+        } else {
+            let text = format!("the node runs too many calls of operators (limit {limit}): retry");
+            MemberMessage::Refused(Error::new(ErrorKind::Overloaded, text))
+        };
+        let (term, revision) = Default::default();
+        stream.send(Lane::Bulk, &MemberFrame { term, revision, message });
+        let max_frame_bytes = store.limits().max_request_bytes + 2 * DATA_BYTES;
+        let (pipe, mut link) = pipe(stream, PipeSide::Node(CLIENT_TIMEOUT), max_frame_bytes);
+        let call = AdminCall {
+            monitor: self.monitor.clone(),
+            client: name.clone(),
+            restricted: store.clone(),
+            calls: Arc::clone(&self.calls),
+            pipe,
+        };
+        link.work = has_room.then(|| BlockingCall::new(move || call.serve()));
+        Box::new(link)
+    }
+}
+
+/// One request of a client.
+struct AdminCall {
+    monitor: Monitor,
+    client: Bytes,
+    /// A handle with the access of the client.
+    restricted: Store,
+    calls: Arc<AtomicUsize>,
+    pipe: Pipe,
+}
+
+impl AdminCall {
+    fn serve(self) -> Result<()> {
+        let result = self.pipe.receive().and_then(|request| self.run(request));
+        self.pipe.send(&result.unwrap_or_else(AdminReply::Failed))
+    }
+
+    /// Returns the last reply.
+    fn run(&self, request: AdminRequest) -> Result<AdminReply> {
+        let node = &self.monitor.node;
+        let store = self.monitor.node.store();
+        if request.needs_administration() {
+            let action = request.to_string();
+            self.restricted.scope().check_administration(&action)?;
+            log_administration(&store, &self.client, action);
+        }
+        match request {
+            AdminRequest::Summary => {
+                return Ok(AdminReply::Summary(Box::new(NodeSummary::new(&self.monitor)?)));
+            }
+            AdminRequest::Overview => {
+                let overview = scan(&self.monitor, ScanLimits::COMPLETE, &self.restricted);
+                return Ok(AdminReply::Overview(Box::new(overview?)));
+            }
+            AdminRequest::Query(query) => self.query(&query),
+            AdminRequest::Backup => node.backup_to(BackupWriter(&self.pipe)).map(drop),
+            AdminRequest::Found(None) => found(&store, Ok(None)).wait(),
+            AdminRequest::Found(Some(bytes)) => self.found_from_upload(bytes),
+            AdminRequest::RemoveMember(id) => Members::new(store).remove(id).wait(),
+            AdminRequest::SetVoters(count) => Members::new(store).set_voters(count).wait(),
+            AdminRequest::TransferLeader(to) => transfer_leader(&store, to).wait(),
+        }
+        .map(|()| AdminReply::Done)
+    }
+
+    fn query(&self, query: &StateQuery) -> Result<()> {
+        let scope = self.restricted.scope();
+        match query {
+            StateQuery::Keys(range, _) | StateQuery::Usage(range, _) => scope.check_read(range)?,
+            StateQuery::Get(key, _) | StateQuery::History(key) => {
+                scope.check_read(&KeyRange::key(key))?;
+            }
+            StateQuery::Locks => {}
+        }
+        self.monitor.node.backend().check_readable()?;
+        let mut sent = Ok(());
+        let view = self.monitor.view(&self.restricted)?;
+        view.query(query, &|leases| self.monitor.node.clients_of(leases), &mut |row| {
+            sent = self.pipe.send(&AdminReply::Row(row));
+            if sent.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        sent
+    }
+
+    fn found_from_upload(&self, bytes: u64) -> Result<()> {
+        let node = &self.monitor.node;
+        // `found` checks this too, but only after the upload.
+        let status = node.status();
+        if status.raft.applied.get() > 0 && status.state != MemberState::Searching {
+            let text = format!(
+                "cannot found a cluster: this node has the data of cluster {}: a new cluster needs \
+                 empty directories on all replicas",
+                status.cluster
+            );
+            return Err(Error::new(ErrorKind::ClusterExists, text));
+        }
+        let mut upload = node.start_upload(bytes)?;
+        self.pipe.send(&AdminReply::Ready)?;
+        while !upload.is_complete() {
+            upload.append(&self.pipe.receive::<Bytes>()?)?;
+        }
+        found(&node.store(), Ok(Some(upload.path().to_owned()))).wait()
+    }
+}
+
+impl Drop for AdminCall {
+    fn drop(&mut self) {
+        self.calls.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Sends the bytes of a backup as frames.
+struct BackupWriter<'a>(&'a Pipe);
+
+impl Write for BackupWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let part = &bytes[..bytes.len().min(DATA_BYTES)];
+        self.0.send(&AdminReply::Data(Bytes::copy_from_slice(part))).map_err(io::Error::other)?;
+        Ok(part.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

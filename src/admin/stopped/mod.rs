@@ -1,0 +1,125 @@
+//! Reads the directory of a stopped member, or a backup file: the public module `inspect`.
+
+mod log;
+mod options;
+mod replay;
+mod rescue;
+mod state;
+mod status;
+mod view;
+mod words;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub use self::log::LogEntry;
+use self::options::ProgressMeter;
+pub use self::options::{InspectOptions, InspectProgress};
+pub use self::rescue::Rescue;
+pub use self::state::{KeyDifference, LockEntry, PrefixUsage, StoredKey, StoredState};
+pub use self::status::{DirectoryStatus, StateStatus, StoredMember, StoredStatus};
+pub(crate) use self::view::{ROW_BYTES, StateView, is_contender};
+pub use self::view::{StateQuery, StateRow};
+pub use crate::coordination::ContenderKind;
+use crate::error::{Error, Result};
+use crate::storage;
+pub use crate::storage::stopped::Damage;
+use crate::storage::stopped::{DamageSink, ReadOnlyVfs, StoppedDirs, file_bytes};
+
+/// The directory of a stopped member, or a backup file, open for reading.
+///
+/// No node can open the directory until this value and its states are dropped.
+///
+/// ```no_run
+/// # fn example() -> quorate::Result<()> {
+/// let status = quorate::inspect::Inspector::open("monday")?.status()?;
+/// println!("revision {:?}", status.state.map(|state| state.revision));
+/// # Ok(())
+/// # }
+/// ```
+pub struct Inspector {
+    files: InspectedFiles,
+    options: InspectOptions,
+    meter: Arc<ProgressMeter>,
+}
+
+#[derive(Clone)]
+enum InspectedFiles {
+    Directory(Arc<StoppedDirs>),
+    Backup(Arc<ReadOnlyVfs>, PathBuf),
+}
+
+impl Inspector {
+    /// Opens a data directory or a backup file with the default [`InspectOptions`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`InspectOptions::open`].
+    pub fn open(path: impl AsRef<Path>) -> Result<Self> {
+        InspectOptions::new().open(path)
+    }
+
+    /// Checks every checksum of every file, and calls `found` with each damaged place.
+    ///
+    /// It does not report a torn write at the end of the log, because a node discards that write.
+    /// The call builds no index of the keys, and needs a few MiB and room for the largest write,
+    /// or for one segment if the log is damaged. Only [`state`](Self::state) checks that the
+    /// records are consistent with each other.
+    ///
+    /// Returns the history files that it cannot check, because no readable snapshot lists them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file belongs to another member, has an unsupported format, or may not be read.
+    pub fn verify(&self, mut found: impl FnMut(Damage)) -> Result<Vec<PathBuf>> {
+        match &self.files {
+            InspectedFiles::Directory(dirs) => {
+                let sizes = dirs.sizes()?;
+                // The log and the lists in the snapshots are read twice.
+                self.meter.begin(Some(2 * (sizes.log + sizes.snapshots) + sizes.history));
+                dirs.verify(&mut DamageSink { vfs: &dirs.vfs, found: &mut found })
+            }
+            InspectedFiles::Backup(vfs, path) => {
+                self.meter.begin(Some(file_bytes(&**vfs, path)?));
+                let mut sink = DamageSink { vfs, found: &mut found };
+                storage::read(&**vfs, path)
+                    .and_then(|(_, file)| file.find_damage(&mut |error| sink.report(path, error)))
+                    .or_else(|error| sink.report(path, error))?;
+                Ok(Vec::new())
+            }
+        }
+    }
+}
+
+impl InspectedFiles {
+    /// Returns the directories, or an error for a backup. `need` says why they are necessary.
+    fn directories(&self, need: &str) -> Result<&StoppedDirs> {
+        match self {
+            Self::Directory(dirs) => Ok(dirs),
+            Self::Backup(_, path) => {
+                Err(Error::invalid(format!("{} is a file: {need}", path.display())))
+            }
+        }
+    }
+
+    fn path(&self) -> &Path {
+        match self {
+            Self::Directory(dirs) => &dirs.data_dir,
+            Self::Backup(_, path) => path,
+        }
+    }
+
+    fn vfs(&self) -> &ReadOnlyVfs {
+        match self {
+            Self::Directory(dirs) => &dirs.vfs,
+            Self::Backup(vfs, _) => vfs,
+        }
+    }
+}
+
+impl fmt::Debug for Inspector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inspector").field("path", &self.files.path()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,154 @@
+//! Selects the files of an inspection, and opens them.
+
+use std::fmt;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::{InspectedFiles, Inspector};
+use crate::base::ids::ClusterId;
+use crate::base::sync::Mutex;
+use crate::base::vfs::{ContainedVfs, Disk, Vfs, absolute};
+use crate::error::Result;
+use crate::storage::io_error;
+use crate::storage::stopped::{ReadOnlyVfs, StoppedDirs, check_is_backup};
+
+type ProgressCallback = Arc<dyn Fn(InspectProgress) + Send + Sync>;
+
+/// The options with which an [`Inspector`] reads. Only `vfs` and `progress` concern a backup.
+///
+/// ```no_run
+/// # fn example() -> quorate::Result<()> {
+/// use quorate::inspect::InspectOptions;
+///
+/// let inspector = InspectOptions::new().wal_dir("/fast/log").uncommitted(true).open("data")?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Default)]
+#[must_use]
+pub struct InspectOptions {
+    wal_dir: Option<PathBuf>,
+    aside: Option<ClusterId>,
+    pub(super) applies_uncommitted: bool,
+    pub(super) salvages: bool,
+    vfs: Option<Arc<dyn Vfs>>,
+    progress: Option<ProgressCallback>,
+}
+
+/// How much a call has read so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct InspectProgress {
+    /// The bytes that the call has read from files.
+    pub read_bytes: u64,
+    /// An estimate of the bytes that it reads in all, if there is one.
+    pub total_bytes: Option<u64>,
+}
+
+impl InspectOptions {
+    /// Returns the default options.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Sets the directory of the log, if the member has its own [one](crate::Config::wal_dir).
+    pub fn wal_dir(self, dir: impl Into<PathBuf>) -> Self {
+        Self { wal_dir: Some(dir.into()), ..self }
+    }
+
+    /// Reads the files `*.aside-<cluster>`, which healing has set aside, instead of the others.
+    pub fn aside(self, cluster: ClusterId) -> Self {
+        Self { aside: Some(cluster), ..self }
+    }
+
+    /// Sets whether the state includes the log entries that may not be committed. Default: false.
+    ///
+    /// Without them, it can lack acknowledged writes. With them, it can have writes that failed.
+    pub fn uncommitted(self, applies_uncommitted: bool) -> Self {
+        Self { applies_uncommitted, ..self }
+    }
+
+    /// Sets whether to use what is readable of a damaged directory. Default: false.
+    ///
+    /// The state then ends before a damaged part of the log, unless a snapshot covers that part.
+    /// A [backup](super::StoredState::write_backup) leaves out the keys whose values are lost.
+    pub fn salvage(self, salvages: bool) -> Self {
+        Self { salvages, ..self }
+    }
+
+    /// Sets the file system, for a member with its own [one](crate::Config::vfs).
+    pub fn vfs(self, vfs: Arc<dyn Vfs>) -> Self {
+        Self { vfs: Some(Arc::new(ContainedVfs(vfs))), ..self }
+    }
+
+    /// Sets a function that is called after each read, on the thread that reads.
+    pub fn progress(self, report: impl Fn(InspectProgress) + Send + Sync + 'static) -> Self {
+        Self { progress: Some(Arc::new(report)), ..self }
+    }
+
+    /// Opens a data directory or a backup file. Damaged files do not prevent that.
+    ///
+    /// # Errors
+    ///
+    /// - [`is_locked`](crate::Error::is_locked) if a node has the directory open.
+    /// - [`is_invalid`](crate::Error::is_invalid) if the directory has no data of a member, or the
+    ///   file is of another kind.
+    /// - [`is_io`](crate::Error::is_io) if the path does not exist, or may not be read.
+    pub fn open(self, path: impl AsRef<Path>) -> Result<Inspector> {
+        let path = absolute(path.as_ref())?;
+        let meter =
+            Arc::new(ProgressMeter { report: self.progress.clone(), now: Mutex::default() });
+        let inner = self.vfs.clone();
+        let counted = Arc::clone(&meter);
+        let inner = inner.unwrap_or_else(|| Arc::new(Disk::new()));
+        let vfs = ReadOnlyVfs::new(inner, Arc::new(move |bytes| counted.add(bytes)));
+        let files = match vfs.list(&path) {
+            Ok(_) => {
+                let wal_dir = absolute(&self.wal_dir.clone().unwrap_or_else(|| path.join("wal")))?;
+                // A mistyped path would look like a lost log.
+                if self.wal_dir.is_some() {
+                    vfs.list(&wal_dir).map_err(|error| io_error("list", &wal_dir, error))?;
+                }
+                let dirs = StoppedDirs::open(vfs, path, wal_dir, self.aside)?;
+                InspectedFiles::Directory(Arc::new(dirs))
+            }
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound) =>
+            {
+                check_is_backup(&vfs, &path)?;
+                InspectedFiles::Backup(Arc::new(vfs), path)
+            }
+            Err(error) => return Err(io_error("list", &path, error)),
+        };
+        Ok(Inspector { files, options: self, meter })
+    }
+}
+
+impl fmt::Debug for InspectOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut out = f.debug_struct("InspectOptions");
+        out.field("wal_dir", &self.wal_dir).field("aside", &self.aside).finish_non_exhaustive()
+    }
+}
+
+/// Counts the bytes that the current call has read.
+pub(super) struct ProgressMeter {
+    report: Option<ProgressCallback>,
+    now: Mutex<InspectProgress>,
+}
+
+impl ProgressMeter {
+    pub(super) fn begin(&self, total_bytes: Option<u64>) {
+        *self.now.lock() = InspectProgress { read_bytes: 0, total_bytes };
+    }
+
+    fn add(&self, bytes: usize) {
+        let Some(report) = &self.report else { return };
+        let mut now = self.now.lock();
+        now.read_bytes += bytes as u64;
+        let progress = *now;
+        drop(now);
+        report(progress);
+    }
+}

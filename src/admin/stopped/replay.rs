@@ -1,0 +1,115 @@
+//! Restores the state of a stopped member from a snapshot and the log.
+
+use crate::base::entry::{ConfState, Entry, EntryKind, LogPosition, SnapshotMetadata};
+use crate::base::ids::Index;
+use crate::cluster::consensus::stopped::{conf_after, own_commit};
+use crate::error::{Error, Result};
+use crate::node::driver::StateRecovery;
+use crate::state_machine::{Genesis, MachineLimits, StateMachine};
+use crate::storage::stopped::{DamageSink, LogRun, StoppedDirs, missing_snapshot_error};
+
+/// Receives an entry, the configuration after it, and whether it is known to be committed.
+type EntryVisitor<'a> = dyn FnMut(&Entry, &ConfState, bool) + 'a;
+
+/// The state after a replay of the log.
+pub(super) struct ReplayedState {
+    pub(super) machine: StateMachine,
+    /// The last entry that is known to be committed.
+    pub(super) committed: Index,
+    /// Why the replay has ended early, although the log continues.
+    pub(super) obstacle: Option<Error>,
+}
+
+/// Visits the entries of a run after `covered`. `base` is a committed position in the run, if any.
+pub(super) fn read_entries(
+    dirs: &StoppedDirs,
+    run: &LogRun,
+    mut base: SnapshotMetadata,
+    covered: Index,
+    visit: &mut EntryVisitor<'_>,
+) -> Result<()> {
+    let id = dirs.owner.map(|owner| owner.node).unwrap_or_default();
+    let mut advance = |base: &mut SnapshotMetadata, entry: &Entry, is_committed| {
+        if entry.index.get().checked_sub(1) == Some(base.index.get()) {
+            if entry.kind == EntryKind::ConfChange {
+                base.conf = conf_after(id, &base.conf, entry.data.clone());
+            }
+            base.index = entry.index;
+            base.term = entry.term;
+        }
+        visit(entry, &base.conf, is_committed);
+    };
+    let rest = dirs.read_run(run, covered, &mut |entries| {
+        entries.iter().for_each(|entry| advance(&mut base, entry, true));
+    })?;
+    let after_base = rest.iter().filter(|entry| entry.index > base.index).cloned().collect();
+    let commit = own_commit(id, base.clone(), after_base);
+    rest.iter().for_each(|entry| advance(&mut base, entry, entry.index <= commit));
+    Ok(())
+}
+
+/// Restores the newest intact snapshot, and applies the entries that continue it.
+pub(super) fn replay(
+    dirs: &StoppedDirs,
+    runs: &[LogRun],
+    applies_uncommitted: bool,
+    sink: &mut DamageSink<'_>,
+) -> Result<ReplayedState> {
+    let mut recovery = restore_newest_snapshot(dirs, runs, sink)?;
+    // Only the values of the snapshot stay on disk.
+    recovery.value_budget = u64::MAX;
+    let mut committed = recovery.machine.applied().0;
+    let mut lost_value = None;
+    for run in runs {
+        let (index, term) = recovery.machine.applied();
+        if !run.continues(LogPosition { index, term }) {
+            continue;
+        }
+
+        let base = SnapshotMetadata { index, term, conf: recovery.machine.conf().clone() };
+        let mut result = Ok(());
+        read_entries(dirs, run, base, index, &mut |entry, conf, is_committed| {
+            if is_committed {
+                committed = committed.max(entry.index);
+            }
+            if result.is_err() || lost_value.is_some() || !(is_committed || applies_uncommitted) {
+                return;
+            }
+            result = recovery.replay(vec![entry.clone()], |_| Some(conf.clone())).map(|error| {
+                lost_value = error.map(|error| {
+                    let text = format!("log entry {} needs a value that is lost", entry.index);
+                    Error::new(error.kind(), text).because(error)
+                });
+            });
+        })?;
+        result?;
+    }
+    let mut machine = recovery.machine;
+    machine.publish();
+    let has_gap = matches!(runs, [run] if run.floor() > machine.applied().0);
+    let obstacle = lost_value.or_else(|| has_gap.then(missing_snapshot_error));
+    Ok(ReplayedState { machine, committed, obstacle })
+}
+
+/// Returns the state of the newest intact snapshot, or an empty one if the log is complete.
+///
+/// The snapshot need not fit the log, because it contains only committed entries.
+fn restore_newest_snapshot(
+    dirs: &StoppedDirs,
+    runs: &[LogRun],
+    sink: &mut DamageSink<'_>,
+) -> Result<StateRecovery> {
+    let cluster = dirs.cluster;
+    let history = dirs.snapshots.history();
+    let mut recovery = StateRecovery::new(cluster, MachineLimits::default(), 0, history, 0);
+    for (key, path) in dirs.snapshot_files()? {
+        match dirs.snapshots.restore(Some(key), &mut recovery) {
+            Ok(_) => return Ok(recovery),
+            Err(error) => sink.report(&path, error)?,
+        }
+    }
+    let metadata = runs.first().and_then(LogRun::genesis).ok_or_else(missing_snapshot_error)?;
+    let genesis = Genesis { cluster, metadata: metadata.clone(), ..Genesis::default() };
+    recovery.machine = StateMachine::new(genesis);
+    Ok(recovery)
+}

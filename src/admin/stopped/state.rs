@@ -1,0 +1,244 @@
+//! The queries on a loaded state.
+
+use std::cmp::Ordering;
+use std::fmt;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::options::ProgressMeter;
+use super::{ContenderKind, InspectedFiles, StateQuery, StateRow, StateView, StoredStatus};
+use crate::base::codec::impl_encode;
+use crate::base::ids::{LeaseId, Revision};
+use crate::coordination::Contender;
+use crate::error::Result;
+use crate::mvcc::{KeyRange, KeyValue, Record};
+use crate::state_machine::{BackupVersion, StateMachine};
+
+/// The keys and the history of a stopped member or a backup: see [`super::Inspector::state`].
+///
+/// It reads values from the files when a call needs them. For a backup, each such call reads the
+/// file up to the last of its values.
+///
+/// ```no_run
+/// # fn example(state: quorate::inspect::StoredState) -> quorate::Result<()> {
+/// for entry in state.locks()?.iter().filter(|entry| entry.is_holder) {
+///     println!("{:?} is held by {}", entry.name, entry.contender);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+pub struct StoredState {
+    pub(super) machine: StateMachine,
+    pub(super) view: StateView,
+    pub(super) status: StoredStatus,
+    pub(super) salvages: bool,
+    pub(super) meter: Arc<ProgressMeter>,
+    pub(super) files: InspectedFiles,
+}
+
+/// A live key, with the size of its value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredKey {
+    /// The key.
+    pub key: Bytes,
+    /// The revision of the put that created the key.
+    pub create_revision: Revision,
+    /// The revision of the last put.
+    pub mod_revision: Revision,
+    /// The number of puts since the key was created.
+    pub version: u64,
+    /// The lease, or 0 for none.
+    pub lease: LeaseId,
+    /// The size of the value.
+    pub value_bytes: u64,
+}
+
+/// A key that differs between two states: see [`StoredState::diff`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyDifference {
+    /// Only the first state has the key.
+    Removed(StoredKey),
+    /// Only the second state has the key.
+    Added(StoredKey),
+    /// The key in the first and in the second state. If both are equal, the values differ.
+    Changed(StoredKey, StoredKey),
+}
+
+/// A holder or a waiter of a lock, a semaphore or an election.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LockEntry {
+    /// The name of the lock, with the prefix of its scope.
+    pub name: Bytes,
+    /// What the caller holds or waits for.
+    pub kind: ContenderKind,
+    /// Whether it is the turn of the caller.
+    pub is_holder: bool,
+    /// The member or the client, the lease and the fencing token of the caller.
+    pub contender: Contender,
+}
+
+/// The size of the keys with one prefix, as the quota counts it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PrefixUsage {
+    /// The prefix. It is empty, or ends with `/`.
+    pub prefix: Bytes,
+    /// The number of live keys.
+    pub keys: u64,
+    /// The number of stored versions, with those of the live keys and with deletions.
+    pub versions: u64,
+    /// The size of the live keys.
+    pub live_bytes: u64,
+    /// The size of the other versions.
+    pub history_bytes: u64,
+}
+
+impl_encode!(struct StoredKey { key, create_revision, mod_revision, version, lease, value_bytes });
+impl_encode!(struct LockEntry { name, kind, is_holder, contender });
+impl_encode!(struct PrefixUsage { prefix, keys, versions, live_bytes, history_bytes });
+
+impl StoredState {
+    /// Returns the summary of this state, with the damage that loading it has met.
+    pub fn status(&self) -> &StoredStatus {
+        &self.status
+    }
+
+    /// Returns the keys in a range that are live at a revision, by default the newest, in order.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the range starts at an empty key, or if the revision is compacted or too new.
+    pub fn keys(
+        &self,
+        range: impl Into<KeyRange>,
+        at: Option<Revision>,
+    ) -> Result<impl Iterator<Item = StoredKey>> {
+        Ok(self.live(range.into(), at)?.map(|kv| StoredKey::new(&kv)))
+    }
+
+    /// Returns a key with its value, if it is live at a revision, by default the newest.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`keys`](Self::keys), and [`is_corrupt`](crate::Error::is_corrupt) if the value is
+    /// lost.
+    pub fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<BackupVersion>> {
+        self.view.get(key, at)
+    }
+
+    /// Returns the versions and deletions of a key that are not compacted, the oldest first.
+    ///
+    /// An error takes the place of a version whose value is lost, and the later ones follow.
+    pub fn history(&self, key: &[u8]) -> impl Iterator<Item = Result<BackupVersion>> {
+        self.view.history(key)
+    }
+
+    /// Returns the holders and waiters of all locks, semaphores and elections, by name and token.
+    ///
+    /// # Errors
+    ///
+    /// [`is_corrupt`](crate::Error::is_corrupt) if the value of a candidate is lost.
+    pub fn locks(&self) -> Result<Vec<LockEntry>> {
+        self.view.locks(&|leases| self.machine.leases().clients_of(leases))
+    }
+
+    /// Returns the sizes of the keys in a range, by prefix, in order.
+    ///
+    /// The prefix of a key ends with its `depth`-th `/`, or with its last one if it has fewer.
+    pub fn usage(&self, range: impl Into<KeyRange>, depth: usize) -> Vec<PrefixUsage> {
+        // Only a range that starts at an empty key fails.
+        self.view.usage(&range.into(), depth).unwrap_or_default()
+    }
+
+    /// Calls `visit` with each result of a query, until it breaks.
+    ///
+    /// [`Admin::query`](crate::admin::Admin::query) has the same results for a running node.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the method with the name of the query.
+    pub fn query(
+        &self,
+        query: &StateQuery,
+        mut visit: impl FnMut(StateRow) -> ControlFlow<()>,
+    ) -> Result<()> {
+        self.view.query(query, &|leases| self.machine.leases().clients_of(leases), &mut visit)
+    }
+
+    /// Returns the live keys in a range that differ in `other`, in order, at a revision of both.
+    ///
+    /// It compares revisions, versions, leases, and the sizes and checksums of the values, so it
+    /// reads no file. By default, each state is at its newest revision.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`keys`](Self::keys), for either state.
+    pub fn diff(
+        &self,
+        other: &Self,
+        range: impl Into<KeyRange>,
+        at: Option<Revision>,
+    ) -> Result<impl Iterator<Item = KeyDifference>> {
+        let range = range.into();
+        let mut left = self.live(range.clone(), at)?.peekable();
+        let mut right = other.live(range, at)?.peekable();
+        Ok(std::iter::from_fn(move || {
+            loop {
+                let order = match (left.peek(), right.peek()) {
+                    (Some(left), Some(right)) => left.key().cmp(right.key()),
+                    (Some(_), None) => Ordering::Less,
+                    (None, _) => Ordering::Greater,
+                };
+                match (left.next_if(|_| order.is_le()), right.next_if(|_| order.is_ge())) {
+                    (Some(left), Some(right)) if left == right => {}
+                    (Some(left), Some(right)) => {
+                        let left = StoredKey::new(&left);
+                        let right = StoredKey::new(&right);
+                        return Some(KeyDifference::Changed(left, right));
+                    }
+                    (Some(left), None) => {
+                        return Some(KeyDifference::Removed(StoredKey::new(&left)));
+                    }
+                    (None, right) => return Some(KeyDifference::Added(StoredKey::new(&right?))),
+                }
+            }
+        }))
+    }
+
+    fn live(
+        &self,
+        range: KeyRange,
+        at: Option<Revision>,
+    ) -> Result<impl Iterator<Item = KeyValue> + use<>> {
+        Ok(self.view.live(range, at)?.map(|kv| kv.expect("nothing changes the store")))
+    }
+
+    /// Returns whether a record is the newest version of a live key.
+    pub(super) fn is_live(&self, record: &Record) -> bool {
+        let newest = self.machine.mvcc().view().get(record.key());
+        newest.is_some_and(|kv| kv.position() == record.position())
+    }
+}
+
+impl fmt::Debug for StoredState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoredState").field("status", &self.status).finish_non_exhaustive()
+    }
+}
+
+impl StoredKey {
+    pub(super) fn new(kv: &KeyValue) -> Self {
+        Self {
+            key: Bytes::copy_from_slice(kv.key()),
+            create_revision: kv.create_revision(),
+            mod_revision: kv.mod_revision(),
+            version: kv.version(),
+            lease: kv.lease(),
+            value_bytes: kv.value_len() as u64,
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Describes a directory or a backup, and loads its state.
+
+use std::sync::Arc;
+
+use super::replay::replay;
+use super::{Damage, InspectedFiles, Inspector, StateView, StoredState};
+use crate::base::codec::impl_encode;
+use crate::base::format::Format;
+use crate::base::ids::{ClusterId, Index, NodeId, Revision, Term};
+use crate::error::{Error, Result};
+use crate::node::driver::read_backup;
+use crate::state_machine::{Member, StateMachine};
+use crate::storage::stopped::{DamageSink, LogRun, StoppedDirs, file_bytes};
+
+/// What a directory or a backup contains: see [`Inspector::status`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredStatus {
+    /// The cluster, or 0 if it is unknown.
+    pub cluster: ClusterId,
+    /// The size of the backup, or of the log, the snapshots and the history files.
+    pub file_bytes: u64,
+    /// The member and its log. `None` for a backup.
+    pub directory: Option<DirectoryStatus>,
+    /// The state. `None` if damage prevents loading it.
+    pub state: Option<StateStatus>,
+    /// The damage that the call has met. Only [`Inspector::verify`] reads all files.
+    pub damage: Vec<Damage>,
+}
+
+/// The owner, the log and the marks of a data directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DirectoryStatus {
+    /// The id of the member, unless it is lost.
+    pub member: Option<NodeId>,
+    /// The name of the member, unless it is lost.
+    pub name: Option<String>,
+    /// The newest term in the log.
+    pub term: Term,
+    /// The index before the first entry of the log.
+    pub log_start: Index,
+    /// The last entry that the directory proves to be committed.
+    pub committed: Index,
+    /// The last readable entry of the log.
+    pub last_index: Index,
+    /// Whether the log is damaged after `last_index`, so that later entries may be lost.
+    pub is_log_cut: bool,
+    /// The indexes of the snapshots, the newest first.
+    pub snapshots: Vec<Index>,
+    /// The size of the segments of the log.
+    pub log_bytes: u64,
+    /// The size of the history files.
+    pub history_file_bytes: u64,
+    /// Whether the state of the member differs from that of a majority.
+    pub is_diverged: bool,
+    /// Whether the directory is known to be an old copy.
+    pub is_outdated: bool,
+    /// Whether the member has healed recently.
+    pub has_healed: bool,
+    /// The clusters with files that were [set aside](super::InspectOptions::aside).
+    pub aside: Vec<ClusterId>,
+}
+
+/// A summary of a [`StoredState`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct StateStatus {
+    /// The format of the cluster.
+    pub format: Format,
+    /// The last log entry that the state contains.
+    pub applied: Index,
+    /// The revision of the store.
+    pub revision: Revision,
+    /// The oldest readable revision, if anything was compacted.
+    pub compacted: Option<Revision>,
+    /// The number of live keys.
+    pub keys: u64,
+    /// The number of leases.
+    pub leases: u64,
+    /// The size of the live keys, as the quota counts it.
+    pub live_bytes: u64,
+    /// The size of the other versions that are not compacted.
+    pub history_bytes: u64,
+    /// The members, in the order of their ids.
+    pub members: Vec<StoredMember>,
+}
+
+/// A member in a [`StateStatus`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct StoredMember {
+    /// The id.
+    pub id: NodeId,
+    /// The name. It is empty if the member was invited without one, until it starts.
+    pub name: String,
+    /// The address.
+    pub address: String,
+    /// Whether the member votes.
+    pub is_voter: bool,
+    /// The version of this library that the member has last started with, or empty.
+    pub version: String,
+}
+
+/// The state, the status without its summary, and why the state lacks entries.
+type LoadedState = (Option<StateMachine>, StoredStatus, Option<Damage>);
+
+impl Inspector {
+    /// Describes the files and their state, as far as they are readable.
+    ///
+    /// It needs the time and the memory of [`state`](Self::state), and always salvages.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`verify`](Self::verify). Damage is a part of the result.
+    pub fn status(&self) -> Result<StoredStatus> {
+        let (machine, status, _) = self.load()?;
+        Ok(StoredStatus { state: machine.as_ref().map(StateStatus::new), ..status })
+    }
+
+    /// Loads the state of the backup, or the one after the committed entries of the member.
+    ///
+    /// Like a node, it uses an older snapshot if the newest is damaged. It holds the keys
+    /// of all versions, and the values in the log after that snapshot.
+    ///
+    /// ```no_run
+    /// # fn example(inspector: quorate::inspect::Inspector) -> quorate::Result<()> {
+    /// println!("{:?}", inspector.state()?.get(b"color", None)?);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`is_corrupt`](Error::is_corrupt) if no snapshot is usable, or if the log is damaged and the
+    /// options do not [salvage](super::InspectOptions::salvage). Else those of `verify`.
+    pub fn state(&self) -> Result<StoredState> {
+        let (machine, status, gap) = self.load()?;
+        let Some(machine) = machine else {
+            let causes: Vec<_> = status.damage.iter().take(8).map(Damage::to_string).collect();
+            return Err(Error::corrupt(causes.join("; ")));
+        };
+        if let Some(gap) = gap.filter(|_| !self.options.salvages) {
+            return Err(Error::corrupt(format!(
+                "{gap}: the option `salvage` uses what is readable"
+            )));
+        }
+        let status = StoredStatus { state: Some(StateStatus::new(&machine)), ..status };
+        let files = self.files.clone();
+        let meter = Arc::clone(&self.meter);
+        let mut view = StateView::new(&machine)?;
+        if let InspectedFiles::Backup(vfs, path) = &files {
+            view.backup = Some((Arc::clone(vfs), path.clone()));
+        }
+        let salvages = self.options.salvages;
+        Ok(StoredState { machine, view, status, salvages, meter, files })
+    }
+
+    fn load(&self) -> Result<LoadedState> {
+        let (vfs, path) = match &self.files {
+            InspectedFiles::Directory(dirs) => return self.load_directory(dirs),
+            InspectedFiles::Backup(vfs, path) => (&**vfs, path),
+        };
+        let mut status = StoredStatus { file_bytes: file_bytes(vfs, path)?, ..Default::default() };
+        self.meter.begin(Some(status.file_bytes));
+        match read_backup(vfs, path) {
+            Ok((header, _, machine)) => {
+                Ok((Some(machine), StoredStatus { cluster: header.cluster, ..status }, None))
+            }
+            Err(error) => {
+                DamageSink { vfs, found: &mut |it| status.damage.push(it) }.report(path, error)?;
+                Ok((None, status, None))
+            }
+        }
+    }
+
+    fn load_directory(&self, dirs: &StoppedDirs) -> Result<LoadedState> {
+        self.meter.begin(None);
+        let vfs = self.files.vfs();
+        let sizes = dirs.sizes()?;
+        let mut damage = Vec::new();
+        let runs = dirs.log_runs(&mut DamageSink { vfs, found: &mut |it| damage.push(it) })?;
+        let mut gap = damage.first().cloned();
+        let last = runs.last();
+        let marks = &dirs.marks;
+        let hard_state = last.map(LogRun::hard_state).unwrap_or_default();
+        let last_index = last.map(LogRun::last).unwrap_or_default();
+        let mut directory = DirectoryStatus {
+            member: dirs.owner.map(|owner| owner.node),
+            name: dirs.name.clone(),
+            term: hard_state.term,
+            log_start: runs.first().map(LogRun::floor).unwrap_or_default(),
+            committed: hard_state.commit.min(last_index),
+            last_index,
+            is_log_cut: last.is_none_or(|run| run.is_cut_by_damage),
+            snapshots: dirs.snapshot_files()?.iter().map(|(key, _)| key.index).collect(),
+            log_bytes: sizes.log,
+            history_file_bytes: sizes.history,
+            is_diverged: marks.is_diverged,
+            is_outdated: marks.is_outdated,
+            has_healed: marks.has_healed,
+            aside: dirs.aside_clusters.clone(),
+        };
+        let mut found = |it: Damage| damage.push(it);
+        let sink = &mut DamageSink { vfs, found: &mut found };
+        dirs.check_identity(sink)?;
+        if let Some(run) = last.filter(|_| gap.is_none()) {
+            dirs.check_log_end(run, sink)?;
+        }
+        let machine = match replay(dirs, &runs, self.options.applies_uncommitted, sink) {
+            Ok(replayed) => {
+                directory.committed = directory.committed.max(replayed.committed);
+                if let Some(error) = replayed.obstacle {
+                    sink.report(&dirs.data_dir, error)?;
+                    gap = damage.last().cloned();
+                }
+                Some(replayed.machine)
+            }
+            Err(error) => sink.report(&dirs.data_dir, error).map(|()| None)?,
+        };
+        let cluster = dirs.cluster;
+        let file_bytes = sizes.log + sizes.snapshots + sizes.history;
+        let directory = Some(directory);
+        Ok((machine, StoredStatus { cluster, file_bytes, directory, state: None, damage }, gap))
+    }
+}
+
+impl_encode!(struct StateStatus {
+    format, applied, revision, compacted, keys, leases, live_bytes, history_bytes, members
+});
+impl_encode!(struct StoredMember { id, name, address, is_voter, version });
+
+impl StateStatus {
+    pub(crate) fn new(machine: &StateMachine) -> Self {
+        let member = |member: &Member| StoredMember {
+            id: member.id,
+            name: member.name.clone(),
+            address: member.address.clone(),
+            is_voter: !member.learner,
+            version: member.version.clone(),
+        };
+        let mvcc = machine.mvcc();
+        Self {
+            format: machine.format(),
+            applied: machine.applied().0,
+            revision: mvcc.revision(),
+            compacted: mvcc.compacted(),
+            keys: mvcc.stats().keys as u64,
+            leases: machine.leases().iter().len() as u64,
+            live_bytes: mvcc.live_bytes(),
+            history_bytes: mvcc.history_bytes(),
+            members: machine.members().iter().map(member).collect(),
+        }
+    }
+}

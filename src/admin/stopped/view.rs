@@ -1,0 +1,302 @@
+//! The queries that a stopped member, a backup and a running node share.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{LockEntry, PrefixUsage, StoredKey};
+use crate::base::codec::impl_encode;
+use crate::base::ids::{LeaseId, NodeId, Revision};
+use crate::base::vec_map::VecMap;
+use crate::coordination::{is_entry_of_any_wait_queue, list_contenders};
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::{
+    KeyRange, KeyValue, MvccReader, PinnedHistory, RangeSet, ReadPattern, Record, RevisionPin,
+};
+use crate::state_machine::{BackupVersion, StateMachine, decode_sections};
+use crate::storage;
+use crate::storage::stopped::ReadOnlyVfs;
+
+/// The number of keys that a query takes from the index at a time.
+const CHUNK_KEYS: usize = 1024;
+
+/// A query as a value, for [`StoredState::query`](super::StoredState::query) and
+/// [`Admin::query`](crate::admin::Admin::query).
+///
+/// Each variant does what the method of [`StoredState`](super::StoredState) with its name does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StateQuery {
+    /// Lists the live keys of a range, at a revision or at the newest one.
+    Keys(KeyRange, Option<Revision>),
+    /// Returns a key with its value, at a revision or at the newest one.
+    Get(Bytes, Option<Revision>),
+    /// Lists the versions of a key.
+    History(Bytes),
+    /// Lists all holders and waiters.
+    Locks,
+    /// Sums up the sizes of a range by prefix, up to a number of slashes.
+    Usage(KeyRange, usize),
+}
+
+/// A result of a [`StateQuery`].
+#[derive(Debug)]
+pub enum StateRow {
+    /// A result of [`StateQuery::Keys`].
+    Key(StoredKey),
+    /// A result of [`StateQuery::Get`] or [`StateQuery::History`].
+    Version(BackupVersion),
+    /// Takes the place of a version in the history whose value is damaged.
+    Lost(Error),
+    /// A result of [`StateQuery::Locks`].
+    Lock(LockEntry),
+    /// A result of [`StateQuery::Usage`].
+    Usage(PrefixUsage),
+}
+
+impl_encode!(enum StateQuery {
+    1: Keys(range, at), 2: Get(key, at), 3: History(key), 4: Locks, 5: Usage(range, depth)
+});
+impl_encode!(enum StateRow {
+    1: Key(key), 2: Version(version), 3: Lost(error), 4: Lock(entry), 5: Usage(usage)
+});
+
+/// Returns the names of the clients that have granted these leases.
+pub(crate) type ClientsOfLeases<'a> = &'a dyn Fn(&[LeaseId]) -> BTreeMap<LeaseId, String>;
+
+/// What each row in memory counts in addition to its key and its value.
+pub(crate) const ROW_BYTES: usize = 200;
+
+/// A state at one revision. Queries need no lock, and a running node continues meanwhile.
+pub(crate) struct StateView {
+    reader: MvccReader,
+    pub(crate) pin: RevisionPin,
+    history: PinnedHistory,
+    member_names: VecMap<NodeId, String>,
+    /// The keys among which a query looks for locks. All by default.
+    pub(crate) readable: RangeSet,
+    /// The size of the rows that a query may hold at once. Unlimited by default.
+    pub(crate) max_bytes: usize,
+    /// The file with the values, if the state is that of a backup.
+    pub(super) backup: Option<(Arc<ReadOnlyVfs>, PathBuf)>,
+}
+
+impl StateView {
+    /// Pins a state whose changes are all published.
+    pub(crate) fn new(machine: &StateMachine) -> Result<Self> {
+        let reader = machine.reader();
+        let history = machine.mvcc().pin_history();
+        let member_names = machine.members().iter().map(|it| (it.id, it.name.clone())).collect();
+        let pin = reader.pin(None)?;
+        let readable = RangeSet::of(&KeyRange::all());
+        Ok(Self {
+            reader,
+            pin,
+            history,
+            member_names,
+            readable,
+            max_bytes: usize::MAX,
+            backup: None,
+        })
+    }
+
+    /// Calls `visit` with each result of a query, until it breaks.
+    pub(crate) fn query(
+        &self,
+        query: &StateQuery,
+        clients_of: ClientsOfLeases<'_>,
+        visit: &mut dyn FnMut(StateRow) -> ControlFlow<()>,
+    ) -> Result<()> {
+        let rows: Box<dyn Iterator<Item = Result<StateRow>>> = match query {
+            StateQuery::Keys(range, at) => Box::new(
+                self.live(range.clone(), *at)?.map(|kv| Ok(StateRow::Key(StoredKey::new(&kv?)))),
+            ),
+            StateQuery::Get(key, at) => {
+                Box::new(self.get(key, *at)?.into_iter().map(StateRow::Version).map(Ok))
+            }
+            StateQuery::History(key) => Box::new(self.history(key).map(|version| match version {
+                Err(error) if error.is_corrupt() => Ok(StateRow::Lost(error)),
+                version => version.map(StateRow::Version),
+            })),
+            StateQuery::Locks => {
+                Box::new(self.locks(clients_of)?.into_iter().map(StateRow::Lock).map(Ok))
+            }
+            StateQuery::Usage(range, depth) => {
+                Box::new(self.usage(range, *depth)?.into_iter().map(StateRow::Usage).map(Ok))
+            }
+        };
+        for row in rows {
+            if visit(row?).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the live keys of a range in order. On a running node, a slow reader gets an error.
+    pub(super) fn live(
+        &self,
+        range: KeyRange,
+        at: Option<Revision>,
+    ) -> Result<impl Iterator<Item = Result<KeyValue>> + use<>> {
+        range.check()?;
+        let mut pin = Some(if at.is_some() { self.reader.pin(at)? } else { self.pin.clone() });
+        let mut chunk = Vec::new().into_iter();
+        let mut last = None::<KeyValue>;
+        Ok(std::iter::from_fn(move || {
+            if chunk.len() == 0 {
+                match pin.as_ref()?.chunk(&range, last.as_ref().map(KeyValue::key), CHUNK_KEYS) {
+                    Ok(next) => (last, chunk) = (Some(next.last()?.clone()), next.into_iter()),
+                    Err(error) => return pin.take().map(|_| Err(error)),
+                }
+            }
+            chunk.next().map(Ok)
+        }))
+    }
+
+    pub(super) fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<BackupVersion>> {
+        let found = self.live(KeyRange::key(key), at)?.next().transpose()?;
+        let records = found.iter().map(|kv| kv.record().clone()).collect();
+        let whole = self.with_values(records).next().transpose()?;
+        Ok(whole.as_ref().map(BackupVersion::of_record))
+    }
+
+    pub(super) fn history(
+        &self,
+        key: &[u8],
+    ) -> impl Iterator<Item = Result<BackupVersion>> + use<> {
+        let records = self.history.records().filter(|it| it.key() == key).cloned().collect();
+        self.with_values(records).map(|record| Ok(BackupVersion::of_record(&record?)))
+    }
+
+    pub(super) fn locks(&self, clients_of: ClientsOfLeases<'_>) -> Result<Vec<LockEntry>> {
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for range in self.readable.ranges() {
+            for kv in self.live(range, None)?.filter(|kv| kv.as_ref().map_or(true, is_contender)) {
+                let kv = kv?;
+                self.add_row(&mut bytes, kv.record().size(), "list the contenders of one lock")?;
+                entries.push(kv);
+            }
+        }
+        Ok(self.list_locks(self.load_values(entries)?, clients_of))
+    }
+
+    /// Adds a row of `size` bytes to a sum, unless that exceeds the limit.
+    fn add_row(&self, sum: &mut usize, size: usize, remedy: &str) -> Result<()> {
+        *sum += size + ROW_BYTES;
+        if *sum > self.max_bytes {
+            let text = format!(
+                "the result has more than {} bytes: {remedy}, or query a backup",
+                self.max_bytes
+            );
+            return Err(Error::new(ErrorKind::TooLarge, text));
+        }
+        Ok(())
+    }
+
+    /// Converts the keys of [contenders](is_contender), whose values are loaded or hidden.
+    pub(crate) fn list_locks(
+        &self,
+        entries: Vec<KeyValue>,
+        clients_of: ClientsOfLeases<'_>,
+    ) -> Vec<LockEntry> {
+        let clients = clients_of(&Vec::from_iter(entries.iter().map(KeyValue::lease)));
+        let mut listed = Vec::new();
+        list_contenders(entries, &mut |name, kind, is_holder, mut contender| {
+            contender.member_name =
+                contender.member.and_then(|id| self.member_names.get(&id).cloned());
+            contender.client = clients.get(&contender.lease).cloned();
+            listed.push(LockEntry { name: name.clone(), kind, is_holder, contender });
+        });
+        listed
+    }
+
+    pub(super) fn usage(&self, range: &KeyRange, depth: usize) -> Result<Vec<PrefixUsage>> {
+        let prefix_len = |key: &[u8]| {
+            let ends = key.iter().zip(1..).filter(|(byte, _)| **byte == b'/');
+            ends.take(depth).last().map_or(0, |(_, end)| end)
+        };
+        let mut by_prefix: BTreeMap<&[u8], PrefixUsage> = BTreeMap::new();
+        let mut bytes = 0;
+        for record in self.history.records().filter(|record| range.contains(record.key())) {
+            let usage = by_prefix.entry(&record.key()[..prefix_len(record.key())]).or_default();
+            if usage.versions == 0 {
+                self.add_row(&mut bytes, 0, "use a smaller depth or range")?;
+            }
+            usage.versions += 1;
+            usage.history_bytes += record.size() as u64;
+        }
+        for kv in self.live(range.clone(), None)? {
+            let kv = kv?;
+            let usage = by_prefix.get_mut(&kv.key()[..prefix_len(kv.key())]);
+            let usage = usage.expect("the history has it");
+            let size = kv.record().size() as u64;
+            usage.keys += 1;
+            usage.live_bytes += size;
+            usage.history_bytes -= size;
+        }
+        let named =
+            |(prefix, usage)| PrefixUsage { prefix: Bytes::copy_from_slice(prefix), ..usage };
+        Ok(by_prefix.into_iter().map(named).collect())
+    }
+
+    /// Returns the number of live keys in a range, in logarithmic time.
+    pub(crate) fn count(&self, range: KeyRange) -> Result<u64> {
+        let query = crate::mvcc::Query { count_only: true, ..crate::mvcc::Query::new(range) };
+        Ok(self.reader.query(&query)?.count)
+    }
+
+    /// Returns the keys with their values, in the order of their revisions.
+    pub(crate) fn load_values(&self, kvs: Vec<KeyValue>) -> Result<Vec<KeyValue>> {
+        let mut records: Vec<Record> = kvs.into_iter().map(|kv| kv.record().clone()).collect();
+        records.sort_by_key(Record::position);
+        self.with_values(records).map(|record| record.map(KeyValue::new)).collect()
+    }
+
+    /// Returns the whole form of each record, or an error for it. The records must ascend.
+    pub(super) fn with_values(
+        &self,
+        records: Vec<Record>,
+    ) -> impl Iterator<Item = Result<Record>> + use<> {
+        let backup = self.backup.clone();
+        let mut in_backup = None;
+        // A running node can have evicted further values since it was pinned.
+        let files = [self.history.files().cloned(), self.reader.files()];
+        let mut read = move |stub: &Record| -> Result<Option<Record>> {
+            let Some((vfs, path)) = &backup else {
+                let files = files.iter().flatten().find(|it| it.revision() >= stub.main());
+                let (Some(files), mut records) = (files, [stub.clone()]) else { return Ok(None) };
+                files.read(&mut records, ReadPattern::Sequential)?;
+                return Ok(records.into_iter().next());
+            };
+            if in_backup.is_none() {
+                in_backup = Some(decode_sections(storage::read(&**vfs, path)?.1)?.1);
+            }
+            let is_before =
+                |it: &Result<Record>| it.as_ref().is_ok_and(|it| it.position() < stub.position());
+            let found = in_backup.iter_mut().flatten().find(|it| !is_before(it)).transpose()?;
+            Ok(found.and_then(|record| stub.with_value(record.as_bytes())))
+        };
+        records.into_iter().map(move |record| {
+            if !record.is_stub() {
+                return Ok(record);
+            }
+            let missing = || Error::corrupt("the files do not have it");
+            read(&record).and_then(|whole| whole.ok_or_else(missing)).map_err(|cause| {
+                let key = record.key().escape_ascii();
+                let revision = record.main();
+                let text = format!("cannot read the value of \"{key}\" at revision {revision}");
+                Error::new(cause.kind(), text).because(cause)
+            })
+        })
+    }
+}
+
+/// Returns whether a key holds or waits for a lock, a semaphore or a leadership.
+pub(crate) fn is_contender(kv: &KeyValue) -> bool {
+    kv.lease().get() != 0 && is_entry_of_any_wait_queue(kv)
+}

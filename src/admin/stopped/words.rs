@@ -1,0 +1,190 @@
+//! Describes log entries in words. The texts have a limited length, and no control characters.
+
+use bytes::Bytes;
+
+use crate::base::entry::ConfStep;
+use crate::cluster::consensus::stopped::conf_steps;
+use crate::mvcc::KeyRange;
+use crate::state_machine::queue::{JobChange, JobCommand};
+use crate::state_machine::txn::{
+    CompareCondition, CompareOperator, CompareTarget, OpCommand, PutCommand, TxnCommand,
+};
+use crate::state_machine::{Command, LeaseProcess, MemberChange};
+
+/// The number of items of a list that a text names, and the number of bytes of a key.
+const MAX_ITEMS: usize = 8;
+const MAX_KEY_BYTES: usize = 200;
+
+/// The number of levels of nested transactions that a text describes.
+const MAX_LEVELS: usize = 2;
+
+pub(super) fn conf_change(data: Bytes) -> String {
+    let step = |step: &ConfStep| match step {
+        ConfStep::Voter(id) => format!("{id} is a voter"),
+        ConfStep::Learner(id) => format!("{id} is a learner"),
+        ConfStep::Remove(id) => format!("{id} leaves"),
+    };
+    match conf_steps(data) {
+        None => "malformed change of the configuration".to_owned(),
+        Some(steps) if steps.is_empty() => "end the joint configuration".to_owned(),
+        Some(steps) => format!("configure: {}", list(steps.iter().map(step))),
+    }
+}
+
+pub(super) fn command(command: &Command) -> String {
+    match command {
+        Command::ExtendedPut(it) => {
+            let lease = (it.ttl > 0).then(|| format!(" with a new lease of {} ms", it.ttl));
+            let condition = if it.if_absent { " if it is absent" } else { "" };
+            format!("{}{}{condition}", put(&it.put), lease.unwrap_or_default())
+        }
+        Command::Put(it) => put(it),
+        Command::Delete(it) => format!("delete {}", range(&it.range)),
+        Command::Txn(it) => txn(it, MAX_LEVELS),
+        Command::Job(it) => job(it),
+        Command::Claim(it) => {
+            format!("claim a job of {} with lease {}", quote(&it.queue), it.lease)
+        }
+        Command::Compact { revision } => format!("compact at revision {revision}"),
+        Command::Announce(it) if it.candidacy.is_closing => "announce a close".to_owned(),
+        Command::Announce(it) => format!("announce a start of version {}", quote(&it.version)),
+        Command::ChangeMembers(change) => member_change(change),
+        Command::FinishChange { requested_at, refusal, .. } => {
+            let verb = if refusal.is_some() { "refuse" } else { "finish" };
+            format!("{verb} the change of the members in entry {requested_at}")
+        }
+        Command::Grant { lease, ttl, .. } if lease.get() == 0 => {
+            format!("grant a lease of {ttl} ms")
+        }
+        Command::Grant { lease, ttl, .. } => format!("grant lease {lease} of {ttl} ms"),
+        Command::Revoke { lease, .. } => format!("revoke lease {lease}"),
+        Command::Renew { leases, .. } => {
+            format!("renew leases {}", list(leases.iter().map(|(id, _)| id.to_string())))
+        }
+        Command::Tick { advance } => format!("advance the lease clock by {advance} ms"),
+        Command::Continue => "continue the unfinished command".to_owned(),
+        Command::SetAttributes(changes) => {
+            format!("change attributes {}", list(changes.keys().map(quote)))
+        }
+        Command::OpenOrigin { name } => format!("open an origin for client {}", quote(name)),
+        Command::ProcessGone { process, grace, .. } => {
+            format!("end the tied leases of {} after {grace} ms", lease_process(process))
+        }
+        Command::ProcessConnected { process, link } => {
+            format!("record link {link} of {}", lease_process(process))
+        }
+        Command::RaiseFormat { format } => format!("raise the format to {format}"),
+        Command::CheckState => "compare the states of the members".to_owned(),
+    }
+}
+
+fn lease_process(process: &LeaseProcess) -> String {
+    match process {
+        LeaseProcess::Member { node, .. } => format!("member {node}"),
+        LeaseProcess::Client { name, .. } => format!("client {}", quote(name)),
+    }
+}
+
+fn member_change(change: &MemberChange) -> String {
+    match change {
+        MemberChange::Invite(it) => format!("invite {} at {}", quote(&it.name), quote(&it.address)),
+        MemberChange::Bind { id, .. } => format!("bind member {id} to its directory"),
+        MemberChange::Promote { id, .. } => format!("promote member {id}"),
+        MemberChange::MoveVotes { promoted, demoted, .. } => {
+            let promoted = promoted.iter().map(|id| format!("promote {id}"));
+            let demoted = demoted.iter().map(|id| format!("demote {id}"));
+            format!("move votes: {}", list(Vec::from_iter(promoted.chain(demoted)).into_iter()))
+        }
+        MemberChange::MarkStandby { id } => format!("make member {id} a standby"),
+        MemberChange::Demote { id } => format!("demote member {id}"),
+        MemberChange::Remove { id } => format!("remove member {id}"),
+        MemberChange::Evict { id } => format!("remove the silent member {id}"),
+        MemberChange::Leave { id } => format!("let member {id} leave"),
+        MemberChange::SetVoters { count } => format!("set the minimum of voters to {count}"),
+        MemberChange::Expire { id, .. } => format!("end the invitation of member {id}"),
+        MemberChange::Move { id, address } | MemberChange::SwapAddress { id, new: address, .. } => {
+            format!("move member {id} to {}", quote(address))
+        }
+        MemberChange::CheckStop { id } => format!("check whether member {id} may stop"),
+    }
+}
+
+fn put(put: &PutCommand) -> String {
+    let value = if put.ignore_value { "same value".to_owned() } else { size(&put.value) };
+    match put.lease.get() {
+        0 => format!("put {} ({value})", quote(&put.key)),
+        _ => format!("put {} ({value}) with lease {}", quote(&put.key), put.lease),
+    }
+}
+
+fn job(command: &JobCommand) -> String {
+    let action = match &command.change {
+        JobChange::Enqueue(job) => format!("enqueue {}", size(&job.value)),
+        JobChange::Ack(claim) => format!("acknowledge job {}", quote(&claim.id)),
+        JobChange::Fail { claim, .. } => format!("fail job {}", quote(&claim.id)),
+        JobChange::Extend { claim, .. } => format!("extend the claim of job {}", quote(&claim.id)),
+        JobChange::Release { claim, .. } => format!("release job {}", quote(&claim.id)),
+        JobChange::Unclaim { lease, .. } => format!("release a job of lease {lease}"),
+        JobChange::Cancel { id } => format!("cancel job {}", quote(id)),
+        JobChange::Retry { id } => format!("retry job {}", quote(id)),
+        JobChange::Clear => "delete jobs".to_owned(),
+    };
+    format!("{action} in {}", quote(&command.queue))
+}
+
+fn txn(command: &TxnCommand, levels: usize) -> String {
+    let operation = |op: &OpCommand| match op {
+        OpCommand::Range(query) => format!("read {}", range(&query.range)),
+        OpCommand::Put(it) => put(it),
+        OpCommand::Delete(it) => format!("delete {}", range(&it.range)),
+        OpCommand::Txn(it) if levels > 0 => format!("({})", txn(it, levels - 1)),
+        OpCommand::Txn(_) => "a nested transaction".to_owned(),
+        OpCommand::Job(it) => job(it),
+    };
+    let parts = [
+        ("if", list(command.compares.iter().map(condition))),
+        ("then", list(command.success.iter().map(operation))),
+        ("else", list(command.failure.iter().map(operation))),
+    ];
+    let used = parts.iter().filter(|(_, items)| !items.is_empty());
+    used.fold("transaction".to_owned(), |text, (word, items)| format!("{text} {word} {items}"))
+}
+
+fn condition(condition: &CompareCondition) -> String {
+    let (field, operand) = match &condition.target {
+        CompareTarget::Version(it) => ("version", it.to_string()),
+        CompareTarget::CreateRevision(it) => ("create_revision", it.to_string()),
+        CompareTarget::ModRevision(it) => ("mod_revision", it.to_string()),
+        CompareTarget::Value(it) => ("value", size(it)),
+        CompareTarget::Lease(it) => ("lease", it.to_string()),
+        CompareTarget::Attribute(it) => ("attribute", it.as_deref().map_or("none".into(), size)),
+    };
+    let operator = match condition.operator {
+        CompareOperator::Equal => "=",
+        CompareOperator::NotEqual => "!=",
+        CompareOperator::Greater => ">",
+        CompareOperator::Less => "<",
+    };
+    format!("{field}({}) {operator} {operand}", range(&condition.range))
+}
+
+fn range(range: &KeyRange) -> String {
+    let end = range.end().map(quote).unwrap_or_default();
+    range.single().map_or_else(|| format!("{}..{end}", quote(range.start())), quote)
+}
+
+fn size(value: &[u8]) -> String {
+    format!("{} bytes", value.len())
+}
+
+fn quote(bytes: impl AsRef<[u8]>) -> String {
+    let bytes = bytes.as_ref();
+    let rest = if bytes.len() > MAX_KEY_BYTES { "..." } else { "" };
+    format!("\"{}\"{rest}", bytes[..bytes.len().min(MAX_KEY_BYTES)].escape_ascii())
+}
+
+fn list(items: impl ExactSizeIterator<Item = String>) -> String {
+    let more = items.len().saturating_sub(MAX_ITEMS);
+    let named = items.take(MAX_ITEMS).collect::<Vec<_>>().join(", ");
+    if more == 0 { named } else { format!("{named} and {more} more") }
+}

@@ -1,0 +1,32 @@
+//! The clock of a node or a client. No other code reads the system's monotonic clock.
+
+use std::time::Duration;
+
+use crate::base::time::{Instant, nanos};
+
+/// A monotonic clock that counts from its creation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MonotonicClock(std::time::Instant);
+
+impl MonotonicClock {
+    #[expect(clippy::disallowed_methods, reason = "the only place that reads the clock")]
+    pub(crate) fn start() -> Self {
+        Self(std::time::Instant::now())
+    }
+
+    pub(crate) fn now(&self) -> Instant {
+        self.local_time(Self::start().0)
+    }
+
+    /// Converts a time of the system's clock to one of this clock.
+    pub(crate) fn local_time(&self, at: std::time::Instant) -> Instant {
+        Instant::from_nanos(nanos(at.saturating_duration_since(self.0)))
+    }
+
+    /// Converts a time of this clock to one of the system's clock.
+    ///
+    /// Returns the time of this clock's creation if the system cannot represent the result.
+    pub(crate) fn system_time(&self, at: Instant) -> std::time::Instant {
+        self.0.checked_add(Duration::from_nanos(at.nanos())).unwrap_or(self.0)
+    }
+}

@@ -1,0 +1,21 @@
+//! The building blocks of all other modules: plain types, encodings and small collections.
+//!
+//! Four modules wrap what the operating system provides: `clock`, `random`, `sync` and `vfs`. The
+//! core uses no clock, no random numbers and no files.
+
+pub mod application_code;
+pub mod clock;
+pub mod codec;
+pub mod deferred_tasks;
+pub mod entry;
+pub mod format;
+pub mod ids;
+pub mod members;
+mod park;
+pub mod random;
+pub mod send_window;
+pub mod sync;
+pub mod time;
+pub mod vec_map;
+pub mod vfs;
+pub mod waker_set;

@@ -1,0 +1,330 @@
+//! The file system of the operating system. Only this file uses `std::fs`.
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "all other code accesses files through `Vfs`, which this file implements"
+)]
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use crate::base::vfs::mapped::MappedFile;
+use crate::base::vfs::{OpenMode, Vfs, VfsFile, VfsLock, parent_dir};
+
+/// The number of bytes that [`Disk::discard`] frees in one step.
+const TRUNCATE_STEP_BYTES: u64 = 8 << 20;
+
+/// The file system of the operating system.
+///
+/// ```
+/// # fn main() -> std::io::Result<()> {
+/// use quorate::{Disk, Vfs};
+/// # let temporary = tempfile::tempdir()?;
+/// # let dir = temporary.path();
+///
+/// let held = Disk::new().lock(&dir.join("lock"))?;
+/// assert!(Disk::new().lock(&dir.join("lock")).is_err());
+/// drop(held);
+/// assert!(Disk::new().lock(&dir.join("lock")).is_ok());
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Disk {
+    /// Whether sealed files are mapped into memory. If they are, no file is ever truncated.
+    maps_sealed_files: bool,
+}
+
+impl Disk {
+    /// Returns the file system of the operating system.
+    ///
+    /// ```
+    /// use quorate::{Disk, Vfs};
+    ///
+    /// let files: Box<dyn Vfs> = Box::new(Disk::new());
+    /// ```
+    pub const fn new() -> Self {
+        Self::with_mapping(false)
+    }
+
+    /// Returns a disk that maps sealed files into memory if `maps_sealed_files` is true.
+    ///
+    /// This is not public, because the caller must never write a mapped file.
+    pub(crate) const fn with_mapping(maps_sealed_files: bool) -> Self {
+        Self { maps_sealed_files }
+    }
+}
+
+impl Vfs for Disk {
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        if dir.is_dir() {
+            return Ok(());
+        }
+        let parent = parent_dir(dir);
+        self.create_dir(parent)?;
+        match private_dir_builder().create(dir) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists && dir.is_dir() => {}
+            other => other?,
+        }
+        self.sync_dir(parent)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            if let Ok(name) = entry?.file_name().into_string() {
+                names.push(name);
+            }
+        }
+        Ok(names)
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn VfsFile>> {
+        let mut options = private_open_options();
+        options.read(true);
+        match mode {
+            OpenMode::Read => &mut options,
+            OpenMode::Write => options.write(true),
+            OpenMode::Create => options.write(true).create_new(true),
+        };
+        Ok(Box::new(DiskFile(options.open(path)?)))
+    }
+
+    /// Opens the file, and on Linux turns off reading ahead.
+    fn open_sealed(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        let file = File::open(path)?;
+        // If the address space is full or the file system cannot map, the file is still readable.
+        if self.maps_sealed_files
+            && let Ok(mapped) = MappedFile::new(&file)
+        {
+            return Ok(Box::new(mapped));
+        }
+        // The advice only affects the speed.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+        Ok(Box::new(DiskFile(file)))
+    }
+
+    /// Opens the file with `O_DIRECT`, if its file system supports that.
+    #[cfg(target_os = "linux")]
+    fn open_direct(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
+        match super::direct::DirectFile::open(path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => self.open(path, OpenMode::Read),
+            file => Ok(Box::new(file?)),
+        }
+    }
+
+    /// Returns the space that `df` shows as available.
+    #[cfg(target_os = "linux")]
+    fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
+        let stats = rustix::fs::statvfs(dir)?;
+        // A file system without a size, such as `ramfs`, reports only zeros.
+        Ok((stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize)))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        fs::remove_file(path)
+    }
+
+    /// Removes the name, then truncates the file in steps of 8 MiB and syncs after each step.
+    ///
+    /// A journaling file system delays other syncs while it frees blocks: with a file of 400 MB, a
+    /// sync of another file took up to 20 ms. The name is removed first, so that no reader opens a
+    /// partly truncated file. On Windows, an open file may keep its name, so this removes the file
+    /// in one step.
+    fn discard(&self, path: &Path) -> io::Result<()> {
+        // Reading a mapping of a truncated file would end the process.
+        if cfg!(windows) || self.maps_sealed_files {
+            return fs::remove_file(path);
+        }
+        let file = OpenOptions::new().write(true).open(path)?;
+        fs::remove_file(path)?;
+        self.sync_dir(parent_dir(path))?;
+        let mut left = file.metadata()?.len();
+        while left > 0 {
+            left = left.saturating_sub(TRUNCATE_STEP_BYTES);
+            file.set_len(left)?;
+            file.sync_data()?;
+        }
+        Ok(())
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        open_dir(dir)?.sync_all()
+    }
+
+    /// Locks the file with `flock`, or with `LockFileEx` on Windows.
+    ///
+    /// These locks belong to an open file, not to a process. Two nodes in one process therefore
+    /// exclude each other, as two processes do.
+    fn lock(&self, path: &Path) -> io::Result<VfsLock> {
+        let mut options = private_open_options();
+        let file = options.read(true).write(true).create(true).truncate(false).open(path)?;
+        file.try_lock()?;
+        Ok(Box::new(LockedFile(file)))
+    }
+
+    fn lock_shared(&self, path: &Path) -> io::Result<VfsLock> {
+        let file = File::open(path)?;
+        file.try_lock_shared()?;
+        Ok(Box::new(LockedFile(file)))
+    }
+}
+
+/// A locked file, which is unlocked when it is dropped.
+///
+/// Closing it is not enough: while the application starts a child process, the child has a copy of
+/// the descriptor, which would keep the lock.
+struct LockedFile(File);
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        drop(self.0.unlock());
+    }
+}
+
+/// Returns whether a call failed only because the disk is full or no file descriptor is free.
+pub(crate) fn is_exhausted(error: &io::Error) -> bool {
+    is_full(error) || error.raw_os_error().is_some_and(|code| NO_HANDLE_ERRORS.contains(&code))
+}
+
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+/// `EMFILE` and `ENFILE`, which have the same numbers on all Unix systems, or
+/// `ERROR_TOO_MANY_OPEN_FILES` on Windows.
+const NO_HANDLE_ERRORS: &[i32] = if cfg!(windows) { &[4] } else { &[24, 23] };
+
+/// Only the owner may use the directories and files of a node.
+#[cfg(unix)]
+fn private_dir_builder() -> DirBuilder {
+    let mut builder = DirBuilder::new();
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder
+}
+
+#[cfg(unix)]
+fn private_open_options() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+}
+
+/// On Windows, new files inherit the permissions of their directory.
+#[cfg(not(unix))]
+fn private_dir_builder() -> DirBuilder {
+    DirBuilder::new()
+}
+
+#[cfg(not(unix))]
+fn private_open_options() -> OpenOptions {
+    OpenOptions::new()
+}
+
+/// Opens a directory, to sync the names in it.
+#[cfg(not(windows))]
+fn open_dir(dir: &Path) -> io::Result<File> {
+    File::open(dir)
+}
+
+#[cfg(windows)]
+fn open_dir(dir: &Path) -> io::Result<File> {
+    use std::os::windows::fs::OpenOptionsExt;
+
+    /// Without this flag, Windows opens no directories.
+    const FILE_FLAG_BACKUP_SEMANTICS: u32 = 0x0200_0000;
+    /// Flushing needs some kind of write access. Users have this one in more directories than
+    /// others, such as the root of a drive.
+    const FILE_ADD_SUBDIRECTORY: u32 = 0x4;
+    let mut options = OpenOptions::new();
+    options.access_mode(FILE_ADD_SUBDIRECTORY).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(dir)
+}
+
+#[cfg(unix)]
+fn read_part(file: &File, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+    std::os::unix::fs::FileExt::read_at(file, buf, offset)
+}
+
+#[cfg(windows)]
+fn read_part(file: &File, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+    std::os::windows::fs::FileExt::seek_read(file, buf, offset)
+}
+
+#[cfg(unix)]
+fn write_part(file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> {
+    std::os::unix::fs::FileExt::write_at(file, bytes, offset)
+}
+
+#[cfg(windows)]
+fn write_part(file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> {
+    std::os::windows::fs::FileExt::seek_write(file, bytes, offset)
+}
+
+struct DiskFile(File);
+
+impl VfsFile for DiskFile {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let mut done: usize = 0;
+        while let Some(rest) = buf.get_mut(done..).filter(|rest| !rest.is_empty()) {
+            match read_part(&self.0, offset.saturating_add(done as u64), rest) {
+                Ok(0) => break,
+                Ok(read) => done += read,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(done)
+    }
+
+    /// Reads from the page cache with `RWF_NOWAIT`.
+    ///
+    /// Every error becomes `WouldBlock`: kernels, file systems and sandboxes reject the flag with
+    /// different errors, and `read_at` reports a real one.
+    #[cfg(target_os = "linux")]
+    fn try_read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        use rustix::io::{ReadWriteFlags, preadv2};
+
+        // For `preadv2`, this offset means the position of the descriptor.
+        if offset == u64::MAX {
+            return Ok(0);
+        }
+        let len = buf.len();
+        match preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
+            // A read also ends at the first page that is not cached, in Linux 5.10 even with 0.
+            Ok(read) if read == len || offset + read as u64 >= self.size()? => Ok(read),
+            _ => Err(ErrorKind::WouldBlock.into()),
+        }
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let mut rest = bytes;
+        let mut offset = offset;
+        while !rest.is_empty() {
+            match write_part(&self.0, offset, rest) {
+                Ok(0) => return Err(ErrorKind::WriteZero.into()),
+                Ok(written) => {
+                    rest = &rest[written..];
+                    offset += written as u64;
+                }
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// On macOS, the standard library also flushes the cache of the drive (`F_FULLFSYNC`).
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+}

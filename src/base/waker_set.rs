@@ -1,0 +1,72 @@
+//! A set of tasks that are woken together.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Wake, Waker};
+
+use crate::base::application_code::contain_panics;
+use crate::base::sync::Mutex;
+
+/// The tasks that wait for one event. Each is woken at most once.
+#[derive(Debug, Default)]
+pub struct WakerSet {
+    state: Mutex<WakerSetState>,
+}
+
+#[derive(Debug, Default)]
+struct WakerSetState {
+    wakers: BTreeMap<u64, Waker>,
+    /// The number of the newest [`WakerSlot`].
+    last: u64,
+}
+
+impl WakerSet {
+    #[cfg(test)]
+    pub fn is_empty(&self) -> bool {
+        self.state.lock().wakers.is_empty()
+    }
+
+    /// Wakes all tasks. The caller must hold no lock: a task may run at once, on this thread.
+    pub fn wake(&self) {
+        let wakers = std::mem::take(&mut self.state.lock().wakers);
+        contain_panics("a waker", wakers.into_values(), |waker: Waker| waker.wake());
+    }
+}
+
+/// Allows the set to be used as a single waker, which wakes all of its tasks.
+impl Wake for WakerSet {
+    fn wake(self: Arc<Self>) {
+        Self::wake(&self);
+    }
+}
+
+/// The place of one task in a [`WakerSet`]. Dropping it removes the task.
+#[derive(Debug)]
+pub struct WakerSlot {
+    set: Arc<WakerSet>,
+    number: u64,
+}
+
+impl WakerSlot {
+    pub fn new(set: &Arc<WakerSet>) -> Self {
+        let mut state = set.state.lock();
+        state.last += 1;
+        Self { set: Arc::clone(set), number: state.last }
+    }
+
+    /// Sets the waker that the next [`WakerSet::wake`] calls.
+    pub fn set(&mut self, waker: &Waker) {
+        let waker = waker.clone();
+        let mut state = self.set.state.lock();
+        let previous = state.wakers.insert(self.number, waker);
+        drop((state, previous));
+    }
+}
+
+impl Drop for WakerSlot {
+    fn drop(&mut self) {
+        let mut state = self.set.state.lock();
+        let waker = state.wakers.remove(&self.number);
+        drop((state, waker));
+    }
+}

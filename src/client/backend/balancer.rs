@@ -1,0 +1,177 @@
+//! Spreads the clients over the members again, for example after these have restarted in turn.
+//!
+//! A client whose member has many clients opens a second link from time to time. This *probe* asks
+//! another member for its number of clients. The answer also shows that the member has a quorum, so
+//! a client moves only to a member that works (the "power of two choices" of Mitzenmacher).
+
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Client;
+use super::state::ClientContext;
+use crate::base::format::FormatRange;
+use crate::base::time::Instant;
+use crate::client::frame::{ClientFrame, MemberFrame, MemberMessage};
+use crate::client::link::{LinkEnd, LinkFailure};
+use crate::client::stream::LinkStream;
+use crate::transport::Lane;
+
+/// A member with fewer clients is not worth leaving.
+const MIN_CLIENTS: u64 = 4;
+
+/// A client moves if the other member has at least an eighth fewer clients.
+const TOLERANCE_DIVISOR: u64 = 8;
+
+/// The longest pause before the first probe, in election timeouts. It doubles with each probe.
+const FIRST_PAUSE_TIMEOUTS: u32 = 5;
+const MAX_DOUBLINGS: u32 = 5;
+
+/// The size of the largest welcome or refusal.
+const MAX_ANSWER_BYTES: usize = 16 << 10;
+
+#[derive(Default)]
+pub(super) struct ClientBalancer {
+    /// The number of clients that the current member has reported last.
+    clients: u64,
+    /// The number of probes since the client has left its last member.
+    round: u32,
+    probe_at: Instant,
+    last_number: u64,
+    /// When the last probe is given up, unless it has ended, and the waker of its transport.
+    probe: Option<(Instant, Option<Waker>)>,
+}
+
+/// The client's end of a probe.
+pub(super) struct ProbeLink {
+    client: Arc<Client>,
+    number: u64,
+    stream: LinkStream,
+}
+
+impl ClientBalancer {
+    pub(super) fn on_welcome(&mut self, cx: &mut ClientContext) {
+        self.end_probe(cx);
+        self.clients = 0;
+        self.round = 0;
+        self.plan_probe(cx);
+    }
+
+    pub(super) fn on_pong(&mut self, clients: u64) {
+        self.clients = clients;
+    }
+
+    /// Returns the number of a new probe if one is due.
+    pub(super) fn tick(&mut self, cx: &mut ClientContext) -> Option<u64> {
+        if self.probe.as_ref().is_some_and(|(ends_at, _)| *ends_at <= cx.now) {
+            self.end_probe(cx);
+        }
+        if cx.now < self.probe_at || cx.route.is_none() || self.probe.is_some() {
+            return None;
+        }
+        // A move that takes too long would end the tied leases.
+        let is_worthwhile = self.clients >= MIN_CLIENTS && !cx.has_tied_leases;
+        self.round = self.round.saturating_add(u32::from(is_worthwhile));
+        self.plan_probe(cx);
+        is_worthwhile.then(|| {
+            self.probe = Some((cx.now.after(cx.limits.election_timeout.saturating_mul(2)), None));
+            self.last_number += 1;
+            self.last_number
+        })
+    }
+
+    fn plan_probe(&mut self, cx: &ClientContext) {
+        let timeouts = FIRST_PAUSE_TIMEOUTS << self.round.min(MAX_DOUBLINGS);
+        let max = cx.limits.election_timeout.saturating_mul(timeouts);
+        self.probe_at = cx.now.after(cx.jitter(max));
+    }
+
+    /// Returns how far the position of the last probe is after that of the current member.
+    pub(super) fn distance(&self) -> usize {
+        self.round as usize
+    }
+
+    /// Ends a probe. Returns whether the client should move to the member that has answered it.
+    pub(super) fn on_answer(
+        &mut self,
+        cx: &mut ClientContext,
+        number: u64,
+        answer: Option<&MemberMessage>,
+    ) -> bool {
+        if number != self.last_number || self.probe.is_none() {
+            return false;
+        }
+        self.end_probe(cx);
+        let Some(&MemberMessage::Welcome { cluster, member, clients, .. }) = answer else {
+            return false;
+        };
+        // Both numbers include this client.
+        (cluster == cx.info.cluster && member != cx.info.member)
+            && clients < self.clients - self.clients / TOLERANCE_DIVISOR
+    }
+
+    pub(super) fn end_probe(&mut self, cx: &mut ClientContext) {
+        cx.wakeups.wakers.extend(self.probe.take().and_then(|(_, waker)| waker));
+    }
+
+    /// Exchanges the waker for the end of a probe. Returns false if the probe has ended.
+    fn wait_closed(&mut self, number: u64, waker: &mut Option<Waker>) -> bool {
+        let probe = self.probe.as_mut().filter(|_| number == self.last_number);
+        probe.map(|(_, own)| std::mem::swap(own, waker)).is_some()
+    }
+}
+
+impl ProbeLink {
+    pub(super) fn new(client: Arc<Client>, number: u64) -> Self {
+        // A member welcomes a client without a cluster only after a linearizable read.
+        let mut stream = LinkStream::default();
+        let (cluster, seen, link) = Default::default();
+        let hello = ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen, link };
+        stream.send(Lane::Bulk, &hello);
+        Self { client, number, stream }
+    }
+
+    fn finish(&self, answer: Option<&MemberMessage>) {
+        self.client.update(|state| state.on_probe_answer(self.number, answer));
+    }
+}
+
+impl LinkEnd for ProbeLink {
+    fn receive(&mut self, bytes: &[u8]) {
+        self.stream.receive(bytes, MAX_ANSWER_BYTES);
+        if let Some(frame) = self.stream.next_frame(Lane::Bulk) {
+            self.finish(MemberFrame::decode(frame).ok().as_ref().map(|frame| &frame.message));
+        }
+    }
+
+    fn wants_input(&self) -> bool {
+        self.stream.unread_bytes() < MAX_ANSWER_BYTES
+    }
+
+    fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        match self.stream.take_output(Instant::default(), Duration::ZERO) {
+            None => self.poll_closed(context).map(|()| None),
+            hello => Poll::Ready(hello),
+        }
+    }
+
+    fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let mut waker = Some(context.waker().clone());
+        let is_open = self.client.update(|it| it.balancer.wait_closed(self.number, &mut waker));
+        if is_open == Some(true) { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    fn election_timeout(&self) -> Duration {
+        self.client.election_timeout()
+    }
+
+    fn fail(&mut self, _: LinkFailure) {}
+}
+
+impl Drop for ProbeLink {
+    fn drop(&mut self) {
+        self.finish(None);
+    }
+}

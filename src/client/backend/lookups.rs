@@ -1,0 +1,176 @@
+//! The lookups of a client. They change nothing, so each new link sends them again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::state::ClientContext;
+use crate::base::time::Instant;
+use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, MAX_READS, WAIT_OVERHEAD_BYTES};
+use crate::client::stream::LinkStream;
+use crate::error::{Error, ErrorKind};
+use crate::requests::AgentContext;
+use crate::requests::{Response, ResponseSender};
+use crate::transport::Lane;
+
+#[derive(Default)]
+pub(super) struct ClientLookups {
+    pending: BTreeMap<u64, PendingLookup>,
+    /// The reads that the link has not sent, because too many are in flight.
+    unsent_reads: BTreeSet<u64>,
+    unsent_waits: BTreeSet<u64>,
+    cancelled: Vec<u64>,
+    /// The number of pending reads, and their size.
+    reads: (usize, usize),
+    /// The size of the reads in flight.
+    sent_bytes: usize,
+    wait_bytes: usize,
+}
+
+struct PendingLookup {
+    /// `None` for a linearizable read of nothing.
+    lookup: Option<Bytes>,
+    /// `None` for a lookup that waits, and not a read.
+    deadline: Option<Instant>,
+    response: ResponseSender,
+}
+
+impl PendingLookup {
+    fn bytes(&self) -> usize {
+        self.lookup.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+impl ClientLookups {
+    pub(super) fn add(
+        &mut self,
+        cx: &mut ClientContext,
+        lookup: Option<Bytes>,
+        deadline: Option<Instant>,
+        response: ResponseSender,
+    ) {
+        let id = cx.next_id();
+        let pending = PendingLookup { lookup, deadline, response };
+        if let Some(deadline) = deadline {
+            cx.add_deadline(deadline);
+            self.reads = (self.reads.0 + 1, self.reads.1 + pending.bytes());
+            self.unsent_reads.insert(id);
+        } else {
+            self.wait_bytes += WAIT_OVERHEAD_BYTES + pending.bytes();
+            self.unsent_waits.insert(id);
+        }
+        self.pending.insert(id, pending);
+        cx.has_output = true;
+    }
+
+    pub(super) fn on_new_link(&mut self) {
+        self.sent_bytes = 0;
+        self.cancelled = Vec::new();
+        for (id, pending) in &self.pending {
+            let is_read = pending.deadline.is_some();
+            if is_read { &mut self.unsent_reads } else { &mut self.unsent_waits }.insert(*id);
+        }
+    }
+
+    pub(super) fn send_cancellations(&mut self, out: &mut LinkStream) {
+        self.cancelled.drain(..).for_each(|id| out.send(Lane::Bulk, &ClientFrame::Cancel { id }));
+    }
+
+    pub(super) fn send(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
+        while let Some(id) = self.unsent_waits.pop_first().or_else(|| self.next_read()) {
+            let pending = &self.pending[&id];
+            // This member may have a lower limit than the one at the time of the call.
+            if let Err(error) = cx.check_frame_size(pending.bytes()) {
+                self.complete(cx, id, Response::Failed(error));
+                continue;
+            }
+            let timeout = pending.deadline.map_or(Duration::MAX, |deadline| deadline.since(cx.now));
+            let frame = ClientFrame::Lookup { id, timeout, lookup: pending.lookup.clone() };
+            out.send(Lane::Bulk, &frame);
+        }
+    }
+
+    fn next_read(&mut self) -> Option<u64> {
+        let in_flight = self.reads.0 - self.unsent_reads.len();
+        if in_flight >= MAX_READS || self.sent_bytes >= MAX_FLIGHT_BYTES {
+            return None;
+        }
+        let id = self.unsent_reads.pop_first()?;
+        self.sent_bytes += self.pending[&id].bytes();
+        Some(id)
+    }
+
+    pub(super) fn on_reply(&mut self, cx: &mut ClientContext, id: u64, response: Response) {
+        let Some(pending) = self.pending.get(&id) else { return };
+        let has_time = pending.deadline.is_some_and(|deadline| cx.now < deadline);
+        if has_time && matches!(&response, Response::Failed(error) if error.is_timeout()) {
+            // A member waits at most for its own request timeout.
+            if self.unsent_reads.insert(id) {
+                self.sent_bytes -= pending.bytes();
+            }
+            return;
+        }
+        self.complete(cx, id, response);
+    }
+
+    pub(super) fn expire(&mut self, cx: &mut ClientContext) {
+        let reason =
+            cx.unavailability().unwrap_or_else(|| "before the member responded".to_owned());
+        for id in self.ids_where(|pending| pending.deadline.is_some_and(|at| cx.has_passed(at))) {
+            let error = Error::new(ErrorKind::Timeout, format!("the deadline passed {reason}"));
+            self.complete(cx, id, Response::Failed(error));
+        }
+    }
+
+    /// Cancels the waiting lookups whose callers are gone, and the reads that are not sent yet.
+    pub(super) fn cancel_dropped(&mut self, cx: &mut ClientContext) {
+        for id in self.ids_where(|pending| pending.response.is_closed()) {
+            let is_sent = !self.unsent_waits.contains(&id) && !self.unsent_reads.contains(&id);
+            if is_sent && cx.route.is_some() {
+                if self.pending[&id].deadline.is_some() {
+                    continue;
+                }
+                self.cancelled.push(id);
+                cx.has_output = true;
+            }
+            self.complete(cx, id, Response::Done);
+        }
+    }
+
+    pub(super) fn fail_all(&mut self, cx: &mut ClientContext, error: &Error) {
+        for pending in std::mem::take(self).pending.into_values() {
+            cx.fail(pending.response, error.duplicate());
+        }
+    }
+
+    fn ids_where(&self, mut selects: impl FnMut(&PendingLookup) -> bool) -> Vec<u64> {
+        self.pending.iter().filter(|(_, pending)| selects(pending)).map(|(id, _)| *id).collect()
+    }
+
+    fn complete(&mut self, cx: &mut ClientContext, id: u64, response: Response) {
+        let pending = self.pending.remove(&id).expect("the lookup is pending");
+        if pending.deadline.is_some() {
+            self.reads = (self.reads.0 - 1, self.reads.1 - pending.bytes());
+            if !self.unsent_reads.remove(&id) {
+                self.sent_bytes -= pending.bytes();
+            }
+        } else {
+            self.wait_bytes -= WAIT_OVERHEAD_BYTES + pending.bytes();
+            self.unsent_waits.remove(&id);
+        }
+        cx.wakeups.responses.push((pending.response, response));
+    }
+
+    pub(super) fn reads(&self) -> usize {
+        self.reads.0
+    }
+
+    pub(super) fn read_bytes(&self) -> usize {
+        self.reads.1
+    }
+
+    pub(super) fn wait_bytes(&self) -> usize {
+        self.wait_bytes
+    }
+}

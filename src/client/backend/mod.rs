@@ -1,0 +1,302 @@
+//! The client: a [`Backend`] without data, which sends all requests to a member.
+//!
+//! [`ClientState`] makes all decisions, and performs no I/O. Three kinds of threads change it under
+//! one lock: callers, the transport, and the host, which keeps the time. Responses are sent and
+//! wakers are called after the lock is released.
+
+mod balancer;
+mod connection;
+mod cursor;
+mod lookups;
+mod outage;
+mod state;
+mod watchers;
+mod writes;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use self::balancer::ProbeLink;
+use self::outage::ClientOutage;
+use self::state::{ClientState, ClientWakeups, NewLink};
+use super::Link;
+use super::frame::{MAX_MEMBER_FRAME_BYTES, MemberFrame};
+use super::link::{LinkEnd, LinkFailure};
+use super::stream::LinkStream;
+use crate::api::{Call, Store};
+use crate::base::application_code::panic_text;
+use crate::base::sync::{Mutex, OnceLock};
+use crate::base::time::Instant;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::watch::WatchSource;
+use crate::requests::LeaseReleases;
+use crate::requests::{
+    Backend, BackendInfo, ConnectionState, Limits, LocalData, Request, Scheduler, Submission,
+    SubmitMode,
+};
+use crate::transport::Lane;
+
+/// The default timeout of [`connect`](crate::client::connect).
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What runs a client: a thread, or the simulator.
+pub trait ClientHost: Scheduler {
+    /// Makes the host call [`Client::tick`] soon.
+    fn wake(&self);
+}
+
+/// What the host of a client does next.
+#[derive(Debug)]
+pub struct ClientTick {
+    /// A new link for the connector.
+    pub link: Option<Link>,
+    /// The time of the next tick, or `None` if the client has ended.
+    pub wake_at: Option<Instant>,
+}
+
+/// The state that the handles, the links and the host of a client share.
+pub struct Client {
+    host: Arc<dyn ClientHost>,
+    state: Mutex<ClientState>,
+    lease_releases: Arc<LeaseReleases>,
+    /// Why the client has ended.
+    end: OnceLock<Error>,
+}
+
+/// The backend of the handles. When the last handle is dropped, the client closes.
+struct ClientHandle(Arc<Client>);
+
+/// The client's end of a link.
+struct ClientLink {
+    client: Arc<Client>,
+    number: u64,
+    stream: LinkStream,
+}
+
+impl Client {
+    /// Creates a client with a random id, and its first handle.
+    pub fn create(host: Arc<dyn ClientHost>, id: u64) -> (Arc<Self>, Store) {
+        let state = ClientState::new(host.now(), id);
+        let lease_releases = Arc::clone(&state.writes.leases.releases);
+        let client =
+            Arc::new(Self { host, state: Mutex::new(state), lease_releases, end: OnceLock::new() });
+        (Arc::clone(&client), Store::new(Arc::new(ClientHandle(client))))
+    }
+
+    /// Returns the call that runs `start`, and then waits until a member serves the client.
+    pub fn connect(
+        store: &Store,
+        start: impl FnOnce() -> Result<()> + Send + 'static,
+    ) -> Call<Store> {
+        let connect = Call::new(store, async |context| {
+            start()?;
+            context.submit::<()>(Request::Read).await?;
+            Ok(context.store)
+        });
+        connect.timeout(CONNECT_TIMEOUT)
+    }
+
+    /// Does the work that is due by the clock.
+    pub fn tick(self: &Arc<Self>) -> ClientTick {
+        let (link, wake_at) = self.update(ClientState::tick).unzip();
+        let link = link.flatten().map(|NewLink { number, position, is_probe }| {
+            let client = Arc::clone(self);
+            if is_probe {
+                Link::new(ProbeLink::new(client, number)).at(position)
+            } else {
+                Link::new(ClientLink { client, number, stream: LinkStream::default() }).at(position)
+            }
+        });
+        ClientTick { link, wake_at }
+    }
+
+    /// Ends the client at once and without cleanup, as the death of its process does.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn abort(&self) {
+        self.update(|state| state.cx.end = Some(Error::closed()));
+    }
+
+    /// Changes the state, and then sends what is due. Returns `None` if the client has ended.
+    fn update<T>(&self, change: impl FnOnce(&mut ClientState) -> T) -> Option<T> {
+        let mut state = self.state.lock();
+        if self.end.get().is_some() {
+            return None;
+        }
+        state.cx.now = state.cx.now.max(self.host.now());
+        let result = catch_unwind(AssertUnwindSafe(|| change(&mut state))).inspect_err(|panic| {
+            let text = format!("panic in the client: {}", panic_text(&**panic));
+            state.cx.end = Some(Error::new(ErrorKind::Halted, text));
+        });
+        if let Some(end) = state.cx.end.take() {
+            // Whatever the shutdown wakes must find the client ended.
+            state.shut_down(self.end.get_or_init(|| end));
+        }
+        let wakes_host = state.must_wake_host() || self.end.get().is_some();
+        let wakeups: ClientWakeups = state.take_wakeups();
+        drop(state);
+        wakeups.send();
+        if wakes_host {
+            self.host.wake();
+        }
+        result.ok()
+    }
+
+    /// Fails with the reason if the client has ended.
+    pub fn check_open(&self) -> Result<()> {
+        self.end.get().map_or(Ok(()), |end| Err(end.duplicate()))
+    }
+
+    pub fn connection_state(&self) -> ConnectionState {
+        let state = self.state.lock();
+        let cx = &state.cx;
+        let now = self.host.now();
+        // A member that has welcomed the client has an election timeout to be confirmed.
+        let is_known = |outage: &&ClientOutage| {
+            cx.obstacle.is_some() || now.since(outage.since) >= cx.limits.election_timeout
+        };
+        let Some(outage) = state.connection.outage.as_ref().filter(is_known) else {
+            return ConnectionState::Connected;
+        };
+        let since = self.host.system_time(outage.since);
+        match outage.refusal.clone() {
+            Some(reason) => ConnectionState::Refused { since, reason },
+            None => ConnectionState::Reconnecting { since, reason: ClientOutage::reason(cx) },
+        }
+    }
+
+    fn election_timeout(&self) -> Duration {
+        self.state.lock().cx.limits.election_timeout
+    }
+
+    /// Returns the error for a change that [`update`](Self::update) has not made.
+    fn end_error(&self) -> Error {
+        self.check_open().expect_err("the client has ended")
+    }
+}
+
+impl Backend for ClientHandle {
+    fn submit(&self, submission: Submission, _: SubmitMode) -> Result<()> {
+        // A rejected submission is dropped without the lock, because that can wake its caller.
+        let mut submission = Some(submission);
+        self.0
+            .update(|state| state.submit(&mut submission))
+            .unwrap_or_else(|| Err(self.0.end_error()))
+    }
+
+    fn local(&self) -> Option<&dyn LocalData> {
+        None
+    }
+
+    fn watches(&self) -> &dyn WatchSource {
+        &self.0
+    }
+
+    fn lease_releases(&self) -> &LeaseReleases {
+        &self.0.lease_releases
+    }
+
+    fn info(&self) -> BackendInfo {
+        self.0.state.lock().cx.info
+    }
+
+    fn limits(&self) -> Limits {
+        self.0.state.lock().cx.limits
+    }
+
+    fn check_open(&self) -> Result<()> {
+        self.0.check_open()
+    }
+
+    fn can_disconnect(&self) -> bool {
+        true
+    }
+
+    fn connection_state(&self) -> ConnectionState {
+        self.0.connection_state()
+    }
+}
+
+impl Scheduler for ClientHandle {
+    fn now(&self) -> Instant {
+        self.0.host.now()
+    }
+
+    fn system_time(&self, at: Instant) -> std::time::Instant {
+        self.0.host.system_time(at)
+    }
+
+    fn park(&self, is_woken: &dyn Fn() -> bool, deadline: Option<Instant>) -> bool {
+        self.0.host.park(is_woken, deadline)
+    }
+
+    fn defer(&self, task: Box<dyn FnOnce() + Send>) {
+        self.0.host.defer(task);
+    }
+
+    fn run_log_io(&self, is_done: &mut dyn FnMut() -> bool) {
+        self.0.host.run_log_io(is_done);
+    }
+}
+
+impl Drop for ClientHandle {
+    fn drop(&mut self) {
+        self.0.update(ClientState::on_unused);
+    }
+}
+
+impl LinkEnd for ClientLink {
+    fn receive(&mut self, bytes: &[u8]) {
+        self.stream.receive(bytes, MAX_MEMBER_FRAME_BYTES);
+        let mut frames = Vec::new();
+        let decoded = [Lane::Bulk, Lane::Urgent].into_iter().try_for_each(|lane| {
+            while let Some(frame) = self.stream.next_frame(lane) {
+                frames.push((lane, MemberFrame::decode(frame)?));
+            }
+            Ok(())
+        });
+        self.client.update(|state| state.receive(self.number, frames));
+        if let Err(cause) = decoded.and(self.stream.check()) {
+            self.stream = LinkStream::default();
+            let reason =
+                format!("the peer is not a member, or uses another protocol version: {cause}");
+            self.fail(LinkFailure { reason, is_refusal: true });
+        }
+    }
+
+    fn wants_input(&self) -> bool {
+        true
+    }
+
+    fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let mut waker = Some(context.waker().clone());
+        let number = self.number;
+        let stream = &mut self.stream;
+        let output = self.client.update(|state| state.poll_output(number, stream, &mut waker));
+        output.unwrap_or(Poll::Ready(None))
+    }
+
+    fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let mut waker = Some(context.waker().clone());
+        let is_open =
+            self.client.update(|state| state.connection.wait_closed(self.number, &mut waker));
+        if is_open == Some(true) { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    fn election_timeout(&self) -> Duration {
+        self.client.election_timeout()
+    }
+
+    fn fail(&mut self, failure: LinkFailure) {
+        self.client.update(|state| state.fail_link(self.number, failure));
+    }
+}
+
+impl Drop for ClientLink {
+    fn drop(&mut self) {
+        self.fail(LinkFailure::temporary("the connection was closed"));
+    }
+}

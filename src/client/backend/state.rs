@@ -1,0 +1,585 @@
+//! The state of a client: it passes requests, frames and time to its parts.
+
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::balancer::ClientBalancer;
+use super::connection::ClientConnection;
+use super::lookups::ClientLookups;
+use super::watchers::ClientWatchers;
+use super::writes::ClientWrites;
+use crate::base::application_code::{contain_panics, log_event};
+use crate::base::format::{Format, FormatRange};
+use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId};
+use crate::base::time::Instant;
+use crate::base::waker_set::WakerSet;
+use crate::client::frame::{
+    ClientFrame, FRAME_OVERHEAD_BYTES, MAX_WAIT_BYTES, MemberFrame, MemberMessage,
+};
+use crate::client::link::LinkFailure;
+use crate::client::stream::LinkStream;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::watch::RemoteEnd;
+use crate::requests::ManagedLease;
+use crate::requests::{AgentContext, AgentSettings, Deadlines, RequestId, SlowCallLog, Timers};
+use crate::requests::{BackendInfo, Limits, Request, Response, ResponseSender, Submission};
+use crate::state_machine::Origin;
+use crate::transport::Lane;
+
+/// The maximum number of requests without a response, and also of timers.
+const MAX_PENDING_REQUESTS: usize = 16_384;
+
+/// The maximum size of the requests without a response. A single request may exceed it.
+const MAX_PENDING_BYTES: usize = 64 << 20;
+
+/// The election timeout until a member has sent its own.
+const ASSUMED_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The shortest TTL of a session, in election timeouts: see `connection.rs`.
+const SESSION_TIMEOUTS: u32 = 6;
+
+/// A client with more bytes of pending writes does not move to a member with fewer clients.
+const MAX_MOVED_BYTES: usize = 256 << 10;
+
+const INVALID_FRAME: &str = "the member has sent an invalid frame";
+
+pub(super) struct ClientState {
+    pub(super) cx: ClientContext,
+    pub(super) connection: ClientConnection,
+    pub(super) balancer: ClientBalancer,
+    pub(super) writes: ClientWrites,
+    pub(super) lookups: ClientLookups,
+    pub(super) watchers: ClientWatchers,
+    timers: Timers<Instant>,
+    slow_calls: SlowCallLog,
+    closing: Option<ClientClosing>,
+    /// The time of the next periodic maintenance.
+    upkeep_at: Instant,
+    /// When the host calls `tick` by itself.
+    planned_tick: Instant,
+}
+
+/// A link for the connector.
+pub(super) struct NewLink {
+    pub(super) number: u64,
+    pub(super) position: usize,
+    pub(super) is_probe: bool,
+}
+
+/// A client that ends its sessions.
+struct ClientClosing {
+    deadline: Instant,
+    /// The callers of `disconnect`.
+    responses: Vec<ResponseSender>,
+}
+
+/// What the parts of a client share. They receive it as the parameter `cx`.
+pub(super) struct ClientContext {
+    pub(super) now: Instant,
+    pub(super) info: BackendInfo,
+    pub(super) limits: Limits,
+    /// The number of the link, after its member has welcomed the client.
+    pub(super) route: Option<u64>,
+    /// Why the last link has ended, or why its member serves no requests.
+    pub(super) obstacle: Option<String>,
+    pub(super) deadlines: Deadlines,
+    /// The responses of the agent, whose senders `ClientWrites` has.
+    pub(super) completed: Vec<(RequestId, Response)>,
+    pub(super) wakeups: ClientWakeups,
+    /// Whether the link may have something to send.
+    pub(super) has_output: bool,
+    /// Whether the client has ever requested a lease that is tied to its process.
+    pub(super) has_tied_leases: bool,
+    /// Ends the client with this error for all calls.
+    pub(super) end: Option<Error>,
+    last_id: u64,
+}
+
+/// Notifications. They run code of the application, so they wait until the lock is released.
+#[derive(Default)]
+pub(super) struct ClientWakeups {
+    pub(super) responses: Vec<(ResponseSender, Response)>,
+    pub(super) wakers: Vec<Waker>,
+    pub(super) lost_leases: Vec<Arc<ManagedLease>>,
+    log_events: Vec<Box<dyn FnOnce() + Send>>,
+}
+
+impl ClientState {
+    pub(super) fn new(now: Instant, id: u64) -> Self {
+        let election_timeout = ASSUMED_ELECTION_TIMEOUT;
+        let cx = ClientContext {
+            now,
+            info: BackendInfo { client: Some(id), ..BackendInfo::default() },
+            limits: Limits { election_timeout, ..Limits::default() },
+            route: None,
+            obstacle: None,
+            deadlines: Deadlines::default(),
+            completed: Vec::new(),
+            wakeups: ClientWakeups::default(),
+            has_output: false,
+            has_tied_leases: false,
+            end: None,
+            last_id: 0,
+        };
+        Self {
+            connection: ClientConnection::new(now, usize::try_from(id >> 48).unwrap_or(0)),
+            balancer: ClientBalancer::default(),
+            writes: ClientWrites::new(cx.heartbeat()),
+            lookups: ClientLookups::default(),
+            watchers: ClientWatchers::default(),
+            timers: Timers::default(),
+            slow_calls: SlowCallLog::default(),
+            closing: None,
+            upkeep_at: now,
+            planned_tick: now,
+            cx,
+        }
+    }
+
+    /// Takes a submission, unless it is rejected.
+    pub(super) fn submit(&mut self, submission: &mut Option<Submission>) -> Result<()> {
+        let checked = submission.as_ref().expect("a submission is taken once");
+        let lookup = self.admit(&checked.request)?;
+        let mut submission = submission.take().expect("it was checked");
+        submission.start(self.cx.now);
+        let Submission { request, timeout, response, .. } = submission;
+        let deadline = self.cx.now.after(timeout);
+        let cx = &mut self.cx;
+        match request {
+            Request::Timer => {
+                if let Err(response) = self.timers.add(deadline, response, MAX_PENDING_REQUESTS) {
+                    let text = format!("too many pending timers (limit {MAX_PENDING_REQUESTS})");
+                    cx.fail(response, Error::new(ErrorKind::Overloaded, text));
+                }
+            }
+            Request::EndSessions => self.begin_close(timeout).responses.push(response),
+            Request::Read => self.lookups.add(cx, None, Some(deadline), response),
+            Request::Lookup(it) => {
+                self.lookups.add(cx, lookup, (!it.waits()).then_some(deadline), response);
+            }
+            write => self.writes.add(cx, write, deadline, response),
+        }
+        Ok(())
+    }
+
+    /// Checks that the client has room for a request. Returns its lookup, encoded.
+    fn admit(&mut self, request: &Request) -> Result<Option<Bytes>> {
+        let lookup = match request {
+            Request::Timer | Request::EndSessions => return Ok(None),
+            _ if self.closing.is_some() => return Err(disconnected_error()),
+            Request::Lookup(lookup) => Some(lookup.encode()),
+            Request::Read => None,
+            write if write.is_write() => None,
+            _ => return Err(Error::invalid("only a node accepts this request")),
+        };
+        self.connection.check_not_refused()?;
+        let bytes = lookup.as_ref().map_or(request.payload_bytes(), Bytes::len);
+        if lookup.is_some() {
+            self.cx.check_frame_size(bytes)?;
+        }
+        if matches!(request, Request::Lookup(lookup) if lookup.waits()) {
+            return self.check_wait_room().map(|()| lookup);
+        }
+        let count = self.writes.len() + self.lookups.reads();
+        let bytes = bytes + self.writes.bytes() + self.lookups.read_bytes();
+        if count >= MAX_PENDING_REQUESTS || (count > 0 && bytes > MAX_PENDING_BYTES) {
+            let text = format!(
+                "too many pending requests: {count} with {bytes} bytes (limit \
+                 {MAX_PENDING_REQUESTS} with {MAX_PENDING_BYTES} bytes)"
+            );
+            return Err(Error::new(ErrorKind::Overloaded, text));
+        }
+        Ok(lookup)
+    }
+
+    /// Fails if the client has too many watchers and waiting lookups.
+    pub(super) fn check_wait_room(&mut self) -> Result<()> {
+        let bytes = |state: &Self| state.lookups.wait_bytes() + state.watchers.bytes();
+        if bytes(self) >= MAX_WAIT_BYTES {
+            self.lookups.cancel_dropped(&mut self.cx);
+        }
+        let bytes = bytes(self);
+        if bytes < MAX_WAIT_BYTES {
+            return Ok(());
+        }
+        let text = format!(
+            "the watchers, guards and waiting calls of the client take {bytes} bytes (limit \
+             {MAX_WAIT_BYTES}, 1 KiB and the keys for each): watch fewer and larger ranges"
+        );
+        Err(Error::new(ErrorKind::Overloaded, text))
+    }
+
+    /// Ends the sessions, and then the client.
+    fn begin_close(&mut self, timeout: Duration) -> &mut ClientClosing {
+        self.closing.get_or_insert_with(|| {
+            self.writes.end_sessions(&mut self.cx);
+            self.upkeep_at = self.cx.now;
+            ClientClosing { deadline: self.cx.now.after(timeout), responses: Vec::new() }
+        })
+    }
+
+    /// Closes the client in the background, because it has no handles left.
+    pub(super) fn on_unused(&mut self) {
+        self.begin_close(self.cx.limits.request_timeout);
+    }
+
+    /// Does the work that is due. Returns a link to open, and when to call again.
+    pub(super) fn tick(&mut self) -> (Option<NewLink>, Instant) {
+        let cx = &mut self.cx;
+        let number = self.connection.tick(cx);
+        let position = self.connection.position;
+        let link =
+            number.map(|number| NewLink { number, position, is_probe: false }).or_else(|| {
+                let number = self.balancer.tick(cx)?;
+                Some(NewLink {
+                    number,
+                    position: position + self.balancer.distance(),
+                    is_probe: true,
+                })
+            });
+        while let Some(timer) = self.timers.take_expired(cx.now) {
+            cx.wakeups.responses.push((timer, Response::Done));
+        }
+        if cx.deadlines.start_expiry(cx.now) {
+            self.writes.expire(cx);
+            self.lookups.expire(cx);
+        }
+        if self.upkeep_at <= cx.now {
+            self.upkeep_at = cx.now.after(cx.limits.election_timeout / 2);
+            self.lookups.cancel_dropped(cx);
+            self.writes.resume_cleanup(cx);
+            if self.connection.is_leaderless(cx) {
+                self.watchers.end_where(cx, &RemoteEnd::NoLeader, |spec| spec.needs_leader);
+            }
+        }
+        self.settle();
+        self.cx.has_output = true;
+        self.planned_tick = self.wake_at();
+        (link, self.planned_tick)
+    }
+
+    /// Lets the agent do its work, and ends a closing client if nothing is left to do.
+    fn settle(&mut self) {
+        let cx = &mut self.cx;
+        self.writes.maintain(cx);
+        let is_idle = self.writes.is_closed(cx) && self.lookups.reads() == 0;
+        let Some(closing) = self.closing.as_mut().filter(|it| is_idle || it.deadline <= cx.now)
+        else {
+            return;
+        };
+        for response in closing.responses.drain(..) {
+            let text = "the deadline passed before the sessions were closed: they expire instead";
+            let late = || Response::Failed(Error::new(ErrorKind::Timeout, text));
+            cx.wakeups.responses.push((response, if is_idle { Response::Done } else { late() }));
+        }
+        cx.end = Some(disconnected_error());
+    }
+
+    fn wake_at(&self) -> Instant {
+        let cx = &self.cx;
+        let optional = [
+            self.timers.next_due(),
+            self.writes.leases.managed.next_due(),
+            self.closing.as_ref().map(|closing| closing.deadline),
+            // A ping that is due already waits for the link.
+            self.ping_at().filter(|at| *at > cx.now),
+        ];
+        let at = self.upkeep_at.min(self.connection.wake_at(cx)).min(cx.deadlines.earliest());
+        optional.into_iter().flatten().fold(at, Instant::min)
+    }
+
+    fn ping_at(&self) -> Option<Instant> {
+        let interval = self.watchers.ping_interval(self.cx.limits.election_timeout / 2);
+        self.connection.ping_at(&self.cx, interval)
+    }
+
+    /// Returns whether work is due before the host's next tick. The caller then wakes the host.
+    pub(super) fn must_wake_host(&mut self) -> bool {
+        let wake_at = self.wake_at();
+        let is_earlier = wake_at < self.planned_tick;
+        self.planned_tick = self.planned_tick.min(wake_at);
+        is_earlier
+    }
+
+    pub(super) fn receive(&mut self, link: u64, frames: Vec<(Lane, MemberFrame)>) {
+        if !self.connection.on_received(self.cx.now, link) {
+            return;
+        }
+        for (lane, frame) in frames {
+            match (lane, frame) {
+                _ if !self.connection.is_current(link) || self.cx.end.is_some() => break,
+                (Lane::Bulk, frame) => self.process(link, frame),
+                // A renewal shows no revision, and has overtaken frames with lower ones.
+                (_, MemberFrame { message: MemberMessage::Written { sequence, response }, .. }) => {
+                    self.writes.on_written(&mut self.cx, sequence, response);
+                }
+                _ => self.fail_link(link, LinkFailure::temporary(INVALID_FRAME)),
+            }
+        }
+        self.settle();
+        self.cx.has_output = true;
+    }
+
+    fn process(&mut self, link: u64, MemberFrame { term, revision, message }: MemberFrame) {
+        let is_welcomed = self.cx.route.is_some();
+        let cx = &mut self.cx;
+        let is_own = |cluster: ClusterId| [cluster, ClusterId::new(0)].contains(&cx.info.cluster);
+        match message {
+            MemberMessage::Refused(error) => {
+                // A client that was never served is configured wrongly, and says so at once.
+                let is_refusal = error.is_permission_denied()
+                    || error.is_unsupported_format()
+                    || error.is_foreign();
+                if is_refusal && !cx.was_served() {
+                    return cx.end = Some(error);
+                }
+                return self.fail_link(link, LinkFailure { reason: error.to_string(), is_refusal });
+            }
+            MemberMessage::Welcome { format, cluster, member, limits, .. }
+                if !is_welcomed
+                    && FormatRange::SUPPORTED.contains(format)
+                    && is_own(cluster)
+                    && !limits.election_timeout.is_zero() =>
+            {
+                cx.info.format = format;
+                self.on_welcome(cluster, member, limits);
+            }
+            _ if !is_welcomed || revision < cx.info.revision => {
+                return self.fail_link(link, LinkFailure::temporary(INVALID_FRAME));
+            }
+            MemberMessage::Welcome { .. } => {}
+            MemberMessage::Pong { number, is_current, has_leader, watched, clients } => {
+                self.balancer.on_pong(clients);
+                self.watchers.on_pong(cx, number, watched);
+                self.connection.on_pong(cx, number, is_current, has_leader);
+            }
+            MemberMessage::Origin(response) => self.writes.on_origin(cx, response),
+            MemberMessage::Written { sequence, response } => {
+                self.writes.on_written(cx, sequence, response);
+            }
+            MemberMessage::Reply { id, response: Response::Failed(error) }
+                if self.watchers.contains(id) =>
+            {
+                self.watchers.on_failed(cx, id, error);
+            }
+            MemberMessage::Reply { id, response } => self.lookups.on_reply(cx, id, response),
+            MemberMessage::Page { id, events, next } => self.watchers.on_page(cx, id, events, next),
+        }
+        // Callers receive their responses after the lock is released, so they see this revision.
+        self.cx.info.term = term;
+        self.cx.info.revision = revision.max(self.cx.info.revision);
+    }
+
+    /// Ends a link. If the client then counts as refused, this fails all calls and watchers.
+    pub(super) fn fail_link(&mut self, link: u64, failure: LinkFailure) {
+        let cx = &mut self.cx;
+        self.connection.on_broken(cx, link, failure);
+        if let Err(refusal) = self.connection.check_not_refused() {
+            self.writes.fail_callers(cx, &refusal);
+            self.lookups.fail_all(cx, &refusal);
+            self.watchers.end_where(cx, &RemoteEnd::Failed(Arc::new(refusal)), |_| true);
+        }
+    }
+
+    fn on_welcome(&mut self, cluster: ClusterId, member: NodeId, limits: Limits) {
+        let cx = &mut self.cx;
+        let min_ttl = limits.election_timeout.saturating_mul(SESSION_TIMEOUTS);
+        cx.limits = Limits { min_session_ttl: limits.min_session_ttl.max(min_ttl), ..limits };
+        cx.info.cluster = cluster;
+        cx.info.member = member;
+        self.upkeep_at = self.upkeep_at.min(cx.now.after(limits.election_timeout / 2));
+        self.connection.on_welcome(cx);
+        self.balancer.on_welcome(cx);
+        self.writes.on_new_link(cx.now);
+        self.lookups.on_new_link();
+        self.watchers.on_new_link();
+    }
+
+    /// Ends a probe, and moves to its member if that has fewer clients.
+    pub(super) fn on_probe_answer(&mut self, number: u64, answer: Option<&MemberMessage>) {
+        let is_better = self.balancer.on_answer(&mut self.cx, number, answer);
+        let is_better = is_better && !self.cx.has_tied_leases;
+        if is_better && self.closing.is_none() && self.writes.bytes() <= MAX_MOVED_BYTES {
+            self.connection.move_by(&mut self.cx, self.balancer.distance());
+        }
+    }
+
+    /// Returns the frames that are due. Without any, exchanges the waker of the link.
+    pub(super) fn poll_output(
+        &mut self,
+        link: u64,
+        stream: &mut LinkStream,
+        waker: &mut Option<Waker>,
+    ) -> Poll<Option<Bytes>> {
+        if !self.connection.is_current(link) {
+            return Poll::Ready(None);
+        }
+        self.settle();
+        self.connection.take_hello(&self.cx).iter().for_each(|it| stream.send(Lane::Bulk, it));
+        if self.cx.route.is_some() {
+            let has_room = stream.has_room();
+            if has_room {
+                // Cancellations come first, because they make room on the member.
+                self.lookups.send_cancellations(stream);
+                self.watchers.send(self.connection.pings(), stream);
+                if self.ping_at().is_some_and(|at| at <= self.cx.now) {
+                    let number = self.connection.next_ping(self.cx.now);
+                    self.watchers.on_ping();
+                    stream.send(Lane::Bulk, &ClientFrame::Ping { number });
+                }
+            }
+            self.writes.send(&mut self.cx, stream);
+            if has_room {
+                self.lookups.send(&mut self.cx, stream);
+            }
+        }
+        self.cx.has_output = false;
+        let output = stream.take_output(self.cx.now, self.cx.limits.election_timeout);
+        if output.is_none() {
+            self.connection.wait_for_output(link, waker);
+            return Poll::Pending;
+        }
+        Poll::Ready(output)
+    }
+
+    /// Fails all requests, and ends all sessions and watchers.
+    pub(super) fn shut_down(&mut self, end: &Error) {
+        let cx = &mut self.cx;
+        self.writes.shut_down(cx, end);
+        self.lookups.fail_all(cx, end);
+        self.watchers.shut_down(cx);
+        let closers = self.closing.take().into_iter().flat_map(|closing| closing.responses);
+        self.timers.take_all().chain(closers).for_each(|it| cx.fail(it, end.duplicate()));
+        cx.wakeups.wakers.extend(self.connection.close());
+        self.balancer.end_probe(cx);
+    }
+
+    pub(super) fn take_wakeups(&mut self) -> ClientWakeups {
+        self.writes.take_responses(&mut self.cx);
+        let now = self.cx.now;
+        let threshold = self.cx.limits.slow_call_threshold;
+        let senders = self.cx.wakeups.responses.iter_mut().map(|(sender, _)| sender);
+        let slow = senders.filter(|sender| SlowCallLog::is_slow(now, threshold, sender));
+        if let Some(call) = slow.fold(None, |first, it| first.or(self.slow_calls.record(now, it))) {
+            self.cx.log(move |cluster| call.log(cluster, None));
+        }
+        if std::mem::take(&mut self.cx.has_output) {
+            self.cx.wakeups.wakers.extend(self.connection.take_output_waker());
+        }
+        std::mem::take(&mut self.cx.wakeups)
+    }
+}
+
+fn disconnected_error() -> Error {
+    Error::new(ErrorKind::Closed, "the client is disconnected")
+}
+
+impl ClientContext {
+    /// Returns whether a member has ever welcomed the client.
+    pub(super) fn was_served(&self) -> bool {
+        self.info.cluster.get() != 0
+    }
+
+    /// Returns a new id for a request or a watcher.
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    pub(super) fn fail(&mut self, response: ResponseSender, error: Error) {
+        self.wakeups.responses.push((response, Response::Failed(error)));
+    }
+
+    pub(super) fn log(&mut self, event: impl FnOnce(ClusterId) + Send + 'static) {
+        let cluster = self.info.cluster;
+        self.wakeups.log_events.push(Box::new(move || event(cluster)));
+    }
+
+    /// Returns between a half and all of `max`, so that many clients do not act at the same time.
+    pub(super) fn jitter(&self, max: Duration) -> Duration {
+        let random =
+            (self.info.client.unwrap_or(0) ^ self.now.nanos()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        max / 512 * (256 + u32::from(random.to_be_bytes()[0]))
+    }
+
+    /// Returns the interval that a member has by default between its heartbeats.
+    pub(super) fn heartbeat(&self) -> Duration {
+        self.limits.election_timeout / 10
+    }
+
+    /// Fails if the member would end the link because of a frame with this much content.
+    pub(super) fn check_frame_size(&self, bytes: usize) -> Result<()> {
+        let max = self.limits.max_request_bytes;
+        if bytes <= max.saturating_add(FRAME_OVERHEAD_BYTES / 2) {
+            return Ok(());
+        }
+        let text =
+            format!("request too large: {bytes} bytes when encoded (max_request_bytes is {max})");
+        Err(Error::new(ErrorKind::TooLarge, text))
+    }
+}
+
+impl AgentContext for ClientContext {
+    fn now(&self) -> Instant {
+        self.now
+    }
+
+    fn agent_settings(&self) -> AgentSettings {
+        AgentSettings {
+            retry_interval: self.heartbeat().saturating_mul(2),
+            stall_timeout: self.limits.election_timeout.saturating_mul(10),
+            max_request_bytes: self.limits.max_request_bytes,
+        }
+    }
+
+    fn format(&self) -> Format {
+        self.info.format
+    }
+
+    /// Only the sequence is used: a frame has the origin and the watermark of its own time.
+    fn origin(&self, sequence: u64, watermark: u64) -> Origin {
+        let node = NodeId::default();
+        let incarnation = Incarnation::default();
+        let boot = BootId::default();
+        Origin { node, incarnation, boot, sequence, watermark }
+    }
+
+    fn route(&self) -> Option<u64> {
+        self.route
+    }
+
+    fn unavailability(&self) -> Option<String> {
+        match (&self.obstacle, self.route) {
+            (Some(obstacle), _) => Some(format!("while no member served the client: {obstacle}")),
+            (None, None) => Some("before the client was connected to a member".to_owned()),
+            (None, Some(_)) => None,
+        }
+    }
+
+    fn deadlines(&mut self) -> &mut Deadlines {
+        &mut self.deadlines
+    }
+
+    fn respond(&mut self, request_id: RequestId, response: Response) {
+        self.completed.push((request_id, response));
+    }
+
+    fn report_lost(&mut self, lease: Arc<ManagedLease>) {
+        self.wakeups.lost_leases.push(lease);
+    }
+}
+
+impl ClientWakeups {
+    pub(super) fn send(self) {
+        // Sessions and watchers first: the caller of a write then finds them up to date.
+        self.lost_leases.iter().for_each(|lease| WakerSet::wake(&lease.wakers));
+        contain_panics("a waker", self.wakers, Waker::wake);
+        contain_panics("the waker of a call", self.responses, |(sender, response)| {
+            sender.send(response.into_result());
+        });
+        self.log_events.into_iter().for_each(log_event);
+    }
+}

@@ -1,0 +1,213 @@
+//! The watchers of a client, and what each of them has requested on the current link.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::state::ClientContext;
+use crate::base::ids::Revision;
+use crate::client::frame::{ClientFrame, WAIT_OVERHEAD_BYTES};
+use crate::client::stream::LinkStream;
+use crate::error::Error;
+use crate::mvcc::watch::{NotifierQueue, RemoteEnd, RemoteWatcher, WatchSpec};
+use crate::mvcc::{Event, Position};
+use crate::transport::Lane;
+
+#[derive(Default)]
+pub(super) struct ClientWatchers {
+    watchers: BTreeMap<u64, ClientWatcher>,
+    /// The watchers that may need a page.
+    to_pull: BTreeSet<u64>,
+    cancelled: Vec<u64>,
+    /// The queues of watch sets. The end of the client wakes their consumers.
+    pub(super) queues: BTreeMap<u64, Arc<NotifierQueue>>,
+    /// Whether a watcher waits for the member to report how far it is.
+    wants_ping: bool,
+    /// The shortest interval of progress notifications.
+    progress_interval: Option<Duration>,
+    bytes: usize,
+}
+
+struct ClientWatcher {
+    watcher: RemoteWatcher,
+    pull: PullState,
+    bytes: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PullState {
+    /// The member does not know the watcher.
+    Unknown,
+    /// The member waits for the next pull.
+    Paused,
+    /// The client waits for a page. It has requested it after this number of pings.
+    Pulled(u64),
+}
+
+impl ClientWatchers {
+    /// Adds a watcher whose keys have `key_bytes` bytes, and returns its id.
+    pub(super) fn add(
+        &mut self,
+        cx: &mut ClientContext,
+        watcher: RemoteWatcher,
+        key_bytes: usize,
+    ) -> u64 {
+        let id = cx.next_id();
+        let bytes = WAIT_OVERHEAD_BYTES + key_bytes;
+        self.progress_interval = shorter(self.progress_interval, watcher.spec().progress_interval);
+        self.watchers.insert(id, ClientWatcher { watcher, pull: PullState::Unknown, bytes });
+        self.bytes += bytes;
+        self.change(cx, id, |_| ());
+        id
+    }
+
+    /// Removes a watcher, and returns it with the size of its keys.
+    pub(super) fn remove(&mut self, cx: &mut ClientContext, id: u64) -> (RemoteWatcher, usize) {
+        let ClientWatcher { watcher, pull, bytes } =
+            self.watchers.remove(&id).expect("a cursor has a watcher");
+        self.bytes -= bytes;
+        self.to_pull.remove(&id);
+        if pull != PullState::Unknown && cx.route.is_some() {
+            self.cancelled.push(id);
+            cx.has_output = true;
+        }
+        (watcher, bytes - WAIT_OVERHEAD_BYTES)
+    }
+
+    pub(super) fn get(&self, id: u64) -> &RemoteWatcher {
+        &self.watchers[&id].watcher
+    }
+
+    /// Changes a watcher, and then requests what it needs.
+    pub(super) fn change<T>(
+        &mut self,
+        cx: &mut ClientContext,
+        id: u64,
+        change: impl FnOnce(&mut RemoteWatcher) -> T,
+    ) -> T {
+        let entry = self.watchers.get_mut(&id).expect("a cursor has a watcher");
+        let result = change(&mut entry.watcher);
+        if entry.watcher.wants_page() {
+            let needs_pull = !matches!(entry.pull, PullState::Pulled(_)) && self.to_pull.insert(id);
+            let needs_ping = entry.watcher.wants_progress();
+            self.wants_ping |= needs_ping;
+            cx.has_output |= needs_pull || needs_ping;
+        } else if entry.watcher.has_ended() && entry.pull != PullState::Unknown {
+            entry.pull = PullState::Unknown;
+            self.cancelled.push(id);
+            cx.has_output = true;
+        }
+        result
+    }
+
+    pub(super) fn on_new_link(&mut self) {
+        self.cancelled.clear();
+        for (id, entry) in &mut self.watchers {
+            entry.pull = PullState::Unknown;
+            self.to_pull.insert(*id);
+        }
+    }
+
+    /// Sends the cancellations and the pulls. The link has sent `pings` pings.
+    pub(super) fn send(&mut self, pings: u64, out: &mut LinkStream) {
+        self.cancelled.drain(..).for_each(|id| out.send(Lane::Bulk, &ClientFrame::Cancel { id }));
+        while let Some(id) = self.to_pull.pop_first() {
+            let ClientWatcher { watcher, pull, .. } =
+                self.watchers.get_mut(&id).expect("it was not removed");
+            let spec = watcher.spec();
+            let from = watcher.resume_at();
+            let frame = match pull {
+                _ if !watcher.wants_page() => continue,
+                PullState::Pulled(_) => continue,
+                PullState::Paused => ClientFrame::Pull { id },
+                PullState::Unknown => {
+                    let range = spec.range.clone();
+                    let filter = spec.filter;
+                    let include_prev = spec.include_prev;
+                    ClientFrame::Watch { id, range, from, filter, include_prev }
+                }
+            };
+            out.send(Lane::Bulk, &frame);
+            *pull = PullState::Pulled(pings);
+        }
+    }
+
+    /// Returns the time between two pings, at most `usual`.
+    pub(super) fn ping_interval(&self, usual: Duration) -> Duration {
+        let for_progress = self.progress_interval.map_or(usual, |interval| usual.min(interval / 2));
+        if self.wants_ping { Duration::ZERO } else { for_progress }
+    }
+
+    pub(super) fn on_ping(&mut self) {
+        self.wants_ping = false;
+    }
+
+    /// Advances the watchers whose pulls have reached the member before the ping `number`.
+    pub(super) fn on_pong(&mut self, cx: &mut ClientContext, number: u64, watched: Revision) {
+        self.progress_interval = None;
+        for ClientWatcher { watcher, pull, .. } in self.watchers.values_mut() {
+            self.progress_interval =
+                shorter(self.progress_interval, watcher.spec().progress_interval);
+            if let PullState::Pulled(pings) = *pull {
+                if pings < number && watched.get() > 0 {
+                    cx.wakeups.wakers.extend(watcher.on_idle(cx.now, watched));
+                }
+                self.wants_ping |= watcher.wants_progress() && !watcher.has_ended();
+            }
+        }
+    }
+
+    pub(super) fn on_page(
+        &mut self,
+        cx: &mut ClientContext,
+        id: u64,
+        events: Vec<Event>,
+        next: Position,
+    ) {
+        let is_pulled = |entry: &&mut ClientWatcher| matches!(entry.pull, PullState::Pulled(_));
+        let Some(entry) = self.watchers.get_mut(&id).filter(is_pulled) else { return };
+        entry.pull = PullState::Paused;
+        let waker = self.change(cx, id, |watcher| watcher.on_page(events, next));
+        cx.wakeups.wakers.extend(waker);
+    }
+
+    pub(super) fn on_failed(&mut self, cx: &mut ClientContext, id: u64, error: Error) {
+        let end = error
+            .compacted_revision()
+            .map_or_else(|| RemoteEnd::Failed(Arc::new(error)), RemoteEnd::Compacted);
+        let waker = self.change(cx, id, |watcher| watcher.end(end));
+        cx.wakeups.wakers.extend(waker);
+    }
+
+    /// Ends the watchers whose options `must_end` selects.
+    pub(super) fn end_where(
+        &mut self,
+        cx: &mut ClientContext,
+        end: &RemoteEnd,
+        must_end: impl Fn(&WatchSpec) -> bool,
+    ) {
+        let selects = |watcher: &RemoteWatcher| must_end(watcher.spec()) && !watcher.has_ended();
+        let ids = self.watchers.iter().filter(|(_, entry)| selects(&entry.watcher));
+        for id in ids.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let waker = self.change(cx, id, |watcher| watcher.end(end.clone()));
+            cx.wakeups.wakers.extend(waker);
+        }
+    }
+
+    pub(super) fn shut_down(&self, cx: &mut ClientContext) {
+        cx.wakeups.wakers.extend(self.watchers.values().filter_map(|entry| entry.watcher.notify()));
+        cx.wakeups.wakers.extend(self.queues.values().filter_map(|queue| queue.notify()));
+    }
+
+    pub(super) fn contains(&self, id: u64) -> bool {
+        self.watchers.contains_key(&id)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+fn shorter(one: Option<Duration>, other: Option<Duration>) -> Option<Duration> {
+    one.into_iter().chain(other).min()
+}

@@ -1,0 +1,388 @@
+//! The writes of a client: the agent numbers and repeats them, and this module sends them.
+//!
+//! Before its first write, a client requests an *origin*, for which every member records the
+//! responses to the last [`CLIENT_WINDOW`] writes. So a write is applied once, through however many
+//! members the client sends it. Further writes wait in the client. Renewals are harmless to repeat,
+//! so they need no origin and overtake all other writes.
+//!
+//! The cluster evicts origins that are not used. The client takes a new one only after a member has
+//! reported that, and all writes in flight have their responses. So a delayed write never lands
+//! after its own cleanup. A write that only this member has seen is sent again with the new origin.
+//! The outcome of one that an earlier link has sent is unknown.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::state::ClientContext;
+use crate::api::call::unexpected_response;
+use crate::base::ids::{ClusterId, Index};
+use crate::base::time::Instant;
+use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, RelayedWrite};
+use crate::client::stream::{LinkStream, MAX_UNSENT_BYTES};
+use crate::error::{Error, ErrorKind};
+use crate::requests::{
+    AgentContext, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites, RequestId, WriteOwner,
+};
+use crate::requests::{Request, Response, ResponseSender};
+use crate::state_machine::{
+    CLIENT_WINDOW, COMMAND_HEADER_BYTES, Command, CommandResponse, Rejection, encoded_sequence,
+};
+use crate::transport::Lane;
+
+/// The id of the agent's request to end the sessions. Those of callers count from 1.
+const END_SESSIONS: RequestId = RequestId(0);
+
+pub(super) struct ClientWrites {
+    pending: PendingWrites,
+    pub(super) leases: LeaseAgent,
+    origin: OriginState,
+    callers: BTreeMap<RequestId, WriteCaller>,
+    /// The writes of callers that wait for room in the window, with their deadlines.
+    backlog: VecDeque<(RequestId, Request, Instant)>,
+    /// The size of the writes of all callers, and of those in the backlog.
+    bytes: usize,
+    backlog_bytes: usize,
+    /// The cleanup that a member has refused. The agent would repeat it as soon as it learns that.
+    refused: Vec<(LeaseWrite, Response)>,
+    /// Whether a write was not sent, because it had no origin, or the link or the window no room.
+    has_skipped: bool,
+    have_sessions_ended: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OriginState {
+    /// The next write requests an origin, but not before this time.
+    Missing(Instant),
+    Requested,
+    Open(Index),
+    /// The cluster has evicted the origin. Other writes may still be in flight with it.
+    Evicted,
+}
+
+struct WriteCaller {
+    response: ResponseSender,
+    bytes: usize,
+    is_physical: bool,
+}
+
+impl ClientWrites {
+    pub(super) fn new(heartbeat: Duration) -> Self {
+        Self {
+            pending: PendingWrites::new(),
+            leases: LeaseAgent::new(heartbeat),
+            origin: OriginState::Missing(Instant::default()),
+            callers: BTreeMap::new(),
+            backlog: VecDeque::new(),
+            bytes: 0,
+            backlog_bytes: 0,
+            refused: Vec::new(),
+            has_skipped: false,
+            have_sessions_ended: false,
+        }
+    }
+
+    pub(super) fn add(
+        &mut self,
+        cx: &mut ClientContext,
+        request: Request,
+        deadline: Instant,
+        response: ResponseSender,
+    ) {
+        let id = RequestId(cx.next_id());
+        let bytes = request.payload_bytes();
+        let is_physical = matches!(request, Request::Compact(_));
+        self.callers.insert(id, WriteCaller { response, bytes, is_physical });
+        self.bytes += bytes;
+        cx.has_tied_leases |= matches!(&request, Request::OpenLease(opening) if opening.is_tied);
+        if let Request::KeepAlive(lease) = request {
+            self.leases.keep_alive(cx, id, lease, deadline);
+        } else {
+            cx.add_deadline(deadline);
+            self.backlog_bytes += bytes;
+            self.backlog.push_back((id, request, deadline));
+        }
+        cx.has_output = true;
+    }
+
+    /// Passes the writes of callers to the agent as far as there is room, and lets it make its own.
+    pub(super) fn maintain(&mut self, cx: &mut ClientContext) {
+        self.take_responses(cx);
+        while self.pending.len() < CLIENT_WINDOW
+            && self.bytes - self.backlog_bytes < MAX_FLIGHT_BYTES
+            && let Some((id, request, deadline)) = self.backlog.pop_front()
+        {
+            self.backlog_bytes -= request.payload_bytes();
+            match request {
+                Request::OpenLease(opening) => {
+                    self.leases.open(cx, &mut self.pending, id, *opening, deadline);
+                }
+                Request::Write(payload) | Request::Compact(payload) => {
+                    let pushed = self.pending.push(cx, WriteOwner::Caller(id), payload, deadline);
+                    pushed.expect("the window has room");
+                }
+                other => unreachable!("not a write: {other:?}"),
+            }
+        }
+        self.leases.maintain(cx, &mut self.pending);
+    }
+
+    pub(super) fn on_new_link(&mut self, now: Instant) {
+        self.leases.renew_tied(now);
+        self.pending.rewind();
+        if self.origin == OriginState::Requested {
+            self.origin = OriginState::Missing(Instant::default());
+        }
+    }
+
+    pub(super) fn send(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
+        self.request_origin(cx, out);
+        let origin = if let OriginState::Open(origin) = self.origin { Some(origin) } else { None };
+        if std::mem::take(&mut self.has_skipped) {
+            self.pending.rewind();
+        }
+
+        // A write that waits here can still expire without an unknown outcome.
+        let mut unsent = out.unsent_bytes();
+        let batch = self.pending.next_batch(cx, usize::MAX, |position, write| {
+            if is_renewal(write) {
+                return true;
+            }
+            let may_send =
+                origin.is_some() && position < CLIENT_WINDOW && unsent < MAX_UNSENT_BYTES;
+            unsent += write.payload.len();
+            self.has_skipped |= !may_send;
+            may_send
+        });
+
+        for payload in batch {
+            let sequence = encoded_sequence(&payload);
+            let command = payload.slice(COMMAND_HEADER_BYTES..);
+            // This member may have a lower limit than the one at the time of the call.
+            if let Err(error) = cx.check_frame_size(command.len()) {
+                self.on_refused(cx, sequence, error);
+                continue;
+            }
+            let write = self.pending.get(sequence).expect("the write is pending");
+            let is_physical =
+                matches!(write.owner, WriteOwner::Caller(id) if self.callers[&id].is_physical);
+            let watermark = self.pending.oldest_sequence();
+            let timeout = write.deadline.since(cx.now);
+            let origin = origin.unwrap_or_default();
+            let lane = if is_renewal(write) { Lane::Urgent } else { Lane::Bulk };
+            let write = RelayedWrite { origin, sequence, watermark, timeout, is_physical, command };
+            out.send(lane, &ClientFrame::Write(write));
+        }
+    }
+
+    fn request_origin(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
+        let is_in_flight = |write: &PendingWrite| {
+            !is_renewal(write) && cx.route.is_some_and(|route| write.is_sent_on(route))
+        };
+        if self.origin == OriginState::Evicted && !self.pending.iter().any(is_in_flight) {
+            self.origin = OriginState::Missing(cx.now);
+            self.fail_where(cx, |write| {
+                (write.attempts > 0 && !is_renewal(write)).then(evicted_error)
+            });
+        }
+        if matches!(self.origin, OriginState::Missing(at) if at <= cx.now)
+            && !self.pending.iter().all(is_renewal)
+        {
+            self.origin = OriginState::Requested;
+            out.send(Lane::Bulk, &ClientFrame::OpenOrigin);
+        }
+    }
+
+    pub(super) fn on_origin(&mut self, cx: &mut ClientContext, response: Response) {
+        if self.origin != OriginState::Requested {
+            return;
+        }
+        self.origin = OriginState::Missing(cx.now.after(cx.heartbeat()));
+        match response {
+            Response::Applied(CommandResponse::OriginOpened(origin)) => {
+                self.origin = OriginState::Open(origin);
+            }
+            // The member would refuse the writes for the same reason.
+            Response::Failed(error) if error.is_no_space() || error.is_overloaded() => {
+                let refusal = || Error::new(error.kind(), error.to_string());
+                self.fail_where(cx, |write| {
+                    (write.owner.is_caller() && !is_renewal(write)).then(refusal)
+                });
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn on_written(&mut self, cx: &mut ClientContext, sequence: u64, response: Response) {
+        let is_sent = |write: &&PendingWrite| cx.route.is_some_and(|route| write.is_sent_on(route));
+        let Some(write) = self.pending.get(sequence).filter(is_sent) else { return };
+        match response {
+            Response::Applied(CommandResponse::Rejected(Rejection::OriginUnknown)) => {
+                self.origin = OriginState::Evicted;
+                self.pending.retry(sequence, false);
+            }
+            // The cleanup has not run, and must be repeated.
+            Response::Applied(CommandResponse::Rejected(rejection))
+                if is_cleanup(&write.owner)
+                    && !matches!(rejection, Rejection::LeaseNotFound(_)) =>
+            {
+                self.on_refused(cx, sequence, rejection.into());
+            }
+            Response::Applied(response) => {
+                // A repeated revocation may concern an earlier lease with the same id.
+                if let (CommandResponse::Revoked { lease, .. }, 1) = (&response, write.attempts) {
+                    self.leases.on_lease_ended(cx, *lease);
+                }
+                let completed = self.pending.on_applied(cx.now, sequence, response);
+                completed
+                    .into_iter()
+                    .for_each(|(owner, response)| self.complete(cx, owner, response));
+            }
+            // A member waits at most for its own request timeout.
+            Response::Failed(error) if error.is_timeout() && cx.now < write.deadline => {
+                self.pending.retry(sequence, error.is_unknown());
+            }
+            Response::Failed(error) => self.on_refused(cx, sequence, error),
+            _ => self.on_refused(cx, sequence, unexpected_response().with_unknown_outcome()),
+        }
+    }
+
+    fn on_refused(&mut self, cx: &mut ClientContext, sequence: u64, error: Error) {
+        let is_final = error.is_permission_denied() || error.is_invalid();
+        let (owner, response) =
+            self.pending.on_refused(sequence, error).expect("the write is pending");
+        match (owner, response) {
+            (WriteOwner::Lease(write @ LeaseWrite::Deletion(_)), response) => {
+                let response = match response {
+                    Response::Failed(error) if is_final => {
+                        cx.log(move |cluster| report_lost_cleanup(cluster, &error));
+                        Response::Applied(CommandResponse::Empty)
+                    }
+                    response => response,
+                };
+                self.refused.push((write, response));
+            }
+            (owner, response) => self.complete(cx, owner, response),
+        }
+    }
+
+    /// Lets the agent repeat the cleanup that a member has refused.
+    pub(super) fn resume_cleanup(&mut self, cx: &mut ClientContext) {
+        for (write, response) in std::mem::take(&mut self.refused) {
+            self.leases.complete_write(cx, write, response);
+        }
+    }
+
+    pub(super) fn expire(&mut self, cx: &mut ClientContext) {
+        for (owner, mut response) in self.pending.expire(cx) {
+            if let Response::Failed(error) = &mut response {
+                let stage =
+                    if cx.route.is_some() { "its member: see that member's log" } else { "a link" };
+                error.append(format_args!("; the client was waiting for {stage}"));
+            }
+            self.complete(cx, owner, response);
+        }
+        self.leases.expire(cx);
+        let reason =
+            cx.unavailability().unwrap_or_else(|| "while earlier writes were pending".to_owned());
+        self.backlog.retain(|(id, request, deadline)| {
+            let has_passed = cx.has_passed(*deadline);
+            if has_passed {
+                self.backlog_bytes -= request.payload_bytes();
+                let text = format!("the write was not applied: its deadline passed {reason}");
+                cx.respond(*id, Response::Failed(Error::new(ErrorKind::Timeout, text)));
+            }
+            !has_passed
+        });
+    }
+
+    /// Fails the writes of all callers. The agent keeps its own, for the next link.
+    pub(super) fn fail_callers(&mut self, cx: &mut ClientContext, error: &Error) {
+        self.fail_where(cx, |write| write.owner.is_caller().then(|| error.duplicate()));
+        self.backlog_bytes = 0;
+        for (id, ..) in self.backlog.drain(..) {
+            cx.respond(id, Response::Failed(error.duplicate()));
+        }
+    }
+
+    fn fail_where(
+        &mut self,
+        cx: &mut ClientContext,
+        error: impl FnMut(&PendingWrite) -> Option<Error>,
+    ) {
+        for (owner, response) in self.pending.fail(error) {
+            self.complete(cx, owner, response);
+        }
+    }
+
+    fn complete(&mut self, cx: &mut ClientContext, owner: WriteOwner, response: Response) {
+        match owner {
+            WriteOwner::Caller(id) => cx.respond(id, response),
+            WriteOwner::Lease(write) => self.leases.complete_write(cx, write, response),
+            WriteOwner::Internal | WriteOwner::Announcement | WriteOwner::MemberChange => {}
+        }
+    }
+
+    /// Pairs the responses of the agent with their callers.
+    pub(super) fn take_responses(&mut self, cx: &mut ClientContext) {
+        for (id, response) in cx.completed.drain(..) {
+            self.have_sessions_ended |= id == END_SESSIONS;
+            if let Some(caller) = self.callers.remove(&id) {
+                self.bytes -= caller.bytes;
+                cx.wakeups.responses.push((caller.response, response));
+            }
+        }
+    }
+
+    pub(super) fn end_sessions(&mut self, cx: &mut ClientContext) {
+        self.leases.end_sessions(cx, &mut self.pending, END_SESSIONS);
+    }
+
+    /// Returns whether the sessions have ended, and no write is left.
+    pub(super) fn is_closed(&mut self, cx: &mut ClientContext) -> bool {
+        self.leases.respond_if_sessions_ended(cx, false);
+        self.take_responses(cx);
+        self.have_sessions_ended && self.callers.is_empty() && self.pending.iter().all(is_renewal)
+    }
+
+    pub(super) fn shut_down(&mut self, cx: &mut ClientContext, end: &Error) {
+        self.take_responses(cx);
+        self.leases.releases.close();
+        self.leases.end_where(cx, |_| true);
+        for (id, ..) in self.backlog.drain(..) {
+            self.callers
+                .remove(&id)
+                .into_iter()
+                .for_each(|it| cx.fail(it.response, end.duplicate()));
+        }
+        for caller in std::mem::take(&mut self.callers).into_values() {
+            cx.fail(caller.response, end.duplicate().with_unknown_outcome());
+        }
+    }
+
+    /// Returns the number of callers that wait.
+    pub(super) fn len(&self) -> usize {
+        self.callers.len()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+fn report_lost_cleanup(cluster: ClusterId, error: &Error) {
+    tracing::warn!(%cluster, %error, "a client cannot clean up after a dropped call");
+}
+
+fn is_cleanup(owner: &WriteOwner) -> bool {
+    matches!(owner, WriteOwner::Lease(LeaseWrite::Deletion(_)))
+}
+
+fn is_renewal(write: &PendingWrite) -> bool {
+    Command::encoded_is_renewal(&write.payload)
+}
+
+fn evicted_error() -> Error {
+    let text = "the cluster has forgotten the writes of this client, because too many \
+                others have connected";
+    Error::new(ErrorKind::Unavailable, text)
+}

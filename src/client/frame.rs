@@ -1,0 +1,268 @@
+//! The frames of a link, and the limits that both ends know.
+//!
+//! A frame is a value in the compact format of `codec.rs`, and `stream.rs` carries it. The
+//! transport protects the bytes, so a frame has no checksum.
+
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes};
+
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode};
+use crate::base::format::{Format, FormatRange};
+use crate::base::ids::{ClusterId, Index, NodeId, Revision, Term};
+use crate::config::MAX_REQUEST_BYTES;
+use crate::error::Error;
+use crate::mvcc::{Event, EventFilter, KeyRange, Position};
+use crate::requests::LeaseState;
+use crate::requests::{Limits, Response};
+use crate::state_machine::LeaseKeys;
+use crate::state_machine::txn::MAX_DEPTH;
+
+/// What a frame of a client may contain in addition to the largest request.
+pub(super) const FRAME_OVERHEAD_BYTES: usize = 256;
+
+/// The size of the largest frame of any member: an event with two of the largest values.
+pub const MAX_MEMBER_FRAME_BYTES: usize = 2 * MAX_REQUEST_BYTES + (2 << 20);
+
+/// The number of reads that a client has in flight. Its writes have their own window.
+pub(super) const MAX_READS: usize = 256;
+
+/// The size of the reads that a client has in flight, and also of its writes.
+pub(super) const MAX_FLIGHT_BYTES: usize = 4 << 20;
+
+/// The size of all watchers and waiting lookups of a client.
+pub(super) const MAX_WAIT_BYTES: usize = 16 << 20;
+
+/// What a watcher or a waiting lookup counts in addition to its keys.
+pub(super) const WAIT_OVERHEAD_BYTES: usize = 1 << 10;
+
+/// What a client sends. It chooses the ids, which are below 2^63 and never repeat.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClientFrame {
+    /// The first frame. `cluster` is 0 until a member has welcomed the client.
+    Hello {
+        formats: FormatRange,
+        cluster: ClusterId,
+        seen: Revision,
+        link: LinkIdentity,
+    },
+    /// The numbers count from 1.
+    Ping {
+        number: u64,
+    },
+    /// Requests an origin for the client's writes.
+    OpenOrigin,
+    Write(RelayedWrite),
+    /// An encoded `Lookup`, or without one a linearizable read of nothing.
+    Lookup {
+        id: u64,
+        timeout: Duration,
+        lookup: Option<Bytes>,
+    },
+    /// Starts a watcher, and requests its first page.
+    Watch {
+        id: u64,
+        range: KeyRange,
+        from: Revision,
+        filter: EventFilter,
+        include_prev: bool,
+    },
+    /// Requests the next page of a watcher.
+    Pull {
+        id: u64,
+    },
+    /// Ends a watcher or a waiting lookup, or gives up the item that the lookup has reserved.
+    Cancel {
+        id: u64,
+    },
+    /// The first frame of an administrator, in place of `Hello`. `admin/live/frame.rs` has the
+    /// others.
+    Administer {
+        formats: FormatRange,
+    },
+}
+
+impl_encode!(enum ClientFrame {
+    1: Hello { formats, cluster, seen, link },
+    2: Ping { number },
+    3: OpenOrigin,
+    4: Write(write),
+    5: Lookup { id, timeout, lookup },
+    6: Watch { id, range, from, filter, include_prev },
+    7: Pull { id },
+    8: Cancel { id },
+    9: Administer { formats },
+});
+
+/// Identifies a link in the reports about its client (`server/presence.rs`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkIdentity {
+    /// Each link of a client has a higher number than the previous one.
+    pub number: u64,
+    /// The id of the client, if it has ever requested a tied lease.
+    pub process: Option<u64>,
+}
+
+impl_encode!(struct LinkIdentity { number, process });
+
+/// One attempt of a write of a client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RelayedWrite {
+    pub origin: Index,
+    pub sequence: u64,
+    /// The lowest sequence that the client still waits for.
+    pub watermark: u64,
+    pub timeout: Duration,
+    /// Whether the response to a compaction waits until the member has freed the memory.
+    pub is_physical: bool,
+    /// The encoded command, without a header.
+    pub command: Bytes,
+}
+
+impl_encode!(struct RelayedWrite { origin, sequence, watermark, timeout, is_physical, command });
+
+/// What a member sends.
+#[derive(Debug)]
+pub struct MemberFrame {
+    pub term: Term,
+    /// The revision of the member. The message contains nothing newer. It never falls in a lane.
+    pub revision: Revision,
+    pub message: MemberMessage,
+}
+
+impl_encode!(struct MemberFrame { term, revision, message });
+
+#[derive(Debug)]
+pub enum MemberMessage {
+    /// The member has reached the revision that the client has seen.
+    Welcome {
+        /// The format of all further frames.
+        format: Format,
+        cluster: ClusterId,
+        member: NodeId,
+        limits: Limits,
+        /// The number of links that the member has.
+        clients: u64,
+    },
+    /// The member does not serve the client, and closes the link.
+    Refused(Error),
+    /// Answers a ping, or with the number 0 reports that a large frame is arriving.
+    Pong {
+        number: u64,
+        /// Whether a quorum has confirmed the state of the member within an election timeout.
+        is_current: bool,
+        has_leader: bool,
+        /// The watchers that wait for a page have no events up to this revision. 0 if unknown.
+        watched: Revision,
+        clients: u64,
+    },
+    /// The response to `OpenOrigin`.
+    Origin(Response),
+    Written {
+        sequence: u64,
+        response: Response,
+    },
+    /// The response to a lookup, or the error that has ended a watcher.
+    Reply {
+        id: u64,
+        response: Response,
+    },
+    /// All further events of a watcher that are before the position `next`.
+    Page {
+        id: u64,
+        events: Vec<Event>,
+        next: Position,
+    },
+}
+
+impl_encode!(enum MemberMessage {
+    1: Welcome { format, cluster, member, limits, clients },
+    2: Refused(error),
+    3: Pong { number, is_current, has_leader, watched, clients },
+    4: Origin(response),
+    5: Written { sequence, response },
+    6: Reply { id, response },
+    7: Page { id, events, next },
+});
+
+impl Encode for Response {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        fn put(tag: u8, value: &impl Encode, out: &mut impl ByteWriter) {
+            out.buffer().put_u8(tag);
+            value.encode_to(out);
+        }
+        match self {
+            Self::Done => out.buffer().put_u8(1),
+            Self::Failed(error) => put(2, error, out),
+            Self::Applied(response) => put(3, response, out),
+            Self::Lease(LeaseState { revision, info, keys: LeaseKeys::Listed(keys) }) => {
+                put(4, revision, out);
+                info.encode_to(out);
+                keys.encode_to(out);
+            }
+            Self::Leases(page) => put(5, page, out),
+            Self::Attributes(attributes) => put(6, attributes, out),
+            Self::Keys(response) => put(7, response, out),
+            Self::Chunk(page) => put(8, page, out),
+            Self::Hash(hash) => put(9, hash, out),
+            Self::MemberNames(names) => put(10, names, out),
+            Self::Clock(now) => put(11, now, out),
+            Self::ClientNames(names) => put(12, names, out),
+            Self::Lease(_)
+            | Self::Opened(_)
+            | Self::Pinned(_)
+            | Self::Members(_)
+            | Self::Values(_) => {
+                unreachable!("no request of a client has this response")
+            }
+        }
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        match reader.u8(what)? {
+            1 => Ok(Self::Done),
+            2 => Encode::decode_from(reader, what).map(Self::Failed),
+            3 => Encode::decode_from(reader, what).map(Self::Applied),
+            4 => {
+                let (revision, (info, keys)) = Encode::decode_from(reader, what)?;
+                Ok(Self::Lease(LeaseState { revision, info, keys: LeaseKeys::Listed(keys) }))
+            }
+            5 => Encode::decode_from(reader, what).map(Self::Leases),
+            6 => Encode::decode_from(reader, what).map(Self::Attributes),
+            7 => Encode::decode_from(reader, what).map(Self::Keys),
+            8 => Encode::decode_from(reader, what).map(Self::Chunk),
+            9 => Encode::decode_from(reader, what).map(Self::Hash),
+            10 => Encode::decode_from(reader, what).map(Self::MemberNames),
+            11 => Encode::decode_from(reader, what).map(Self::Clock),
+            12 => Encode::decode_from(reader, what).map(Self::ClientNames),
+            _ => Err(Malformed { what }),
+        }
+    }
+}
+
+impl ClientFrame {
+    pub fn decode(frame: Bytes) -> Result<Self, Malformed> {
+        decode_all(ByteReader::new(frame), "frame of a client")
+    }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub fn encode(&self) -> Bytes {
+        let mut out = bytes::BytesMut::new();
+        self.encode_to(&mut out);
+        out.freeze()
+    }
+}
+
+impl MemberFrame {
+    pub fn decode(frame: Bytes) -> Result<Self, Malformed> {
+        // A repeated response contains that of a transaction.
+        decode_all(ByteReader::with_limits(frame, usize::MAX, MAX_DEPTH + 2), "frame of a member")
+    }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub fn encode(&self) -> Bytes {
+        let mut out = bytes::BytesMut::new();
+        self.encode_to(&mut out);
+        out.freeze()
+    }
+}

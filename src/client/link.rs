@@ -1,0 +1,204 @@
+//! The interface between the library and the transport of clients.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::base::application_code::panic_text;
+
+/// The number of election timeouts after which a transport closes a link without progress.
+const IDLE_TIMEOUTS: u32 = 10;
+
+/// Connects the links of a client to members. The crate `quorate-tcp` has one for TCP with TLS.
+///
+/// The client drops the connector when it has ended.
+///
+/// ```no_run
+/// use quorate::client::{Connector, Link};
+///
+/// struct Dialer;
+///
+/// impl Connector for Dialer {
+///     fn open(&self, link: Link) {
+///         let members = ["a.internal:7001", "b.internal:7001", "c.internal:7001"];
+///         let address = members[link.position() % members.len()];
+///         std::thread::spawn(move || match std::net::TcpStream::connect(address) {
+///             Ok(stream) => carry(link, stream),
+///             Err(error) => link.fail(error),
+///         });
+///     }
+/// }
+/// # fn carry(_: Link, _: std::net::TcpStream) {}
+/// ```
+pub trait Connector: Send + Sync + 'static {
+    /// Connects a link to the member at its [position](Link::position). It must not block.
+    ///
+    /// The client calls this whenever it has given up its previous link, with pauses if that
+    /// happens often. From time to time, it also opens a short second link, to look for a member
+    /// with fewer clients.
+    fn open(&self, link: Link);
+}
+
+/// The library's end of a byte stream between a client and a member.
+///
+/// A transport carries the bytes in both directions, in order and unchanged. It must authenticate
+/// both ends: a member believes the name of the client, and a client believes every response. The
+/// same code can serve both ends. Dropping the link ends it.
+///
+/// ```no_run
+/// # fn read(_: &mut std::task::Context<'_>) -> std::task::Poll<Vec<u8>> { unimplemented!() }
+/// # fn write(_: quorate::Bytes) {}
+/// use std::task::{Context, Poll, ready};
+///
+/// /// Carries a link over a stream whose writes never block.
+/// fn poll_link(link: &mut quorate::client::Link, context: &mut Context<'_>) -> Poll<()> {
+///     loop {
+///         while let Poll::Ready(output) = link.poll_output(context) {
+///             let Some(bytes) = output else { return Poll::Ready(()) };
+///             write(bytes);
+///         }
+///         if !link.wants_input() {
+///             return Poll::Pending;
+///         }
+///         link.receive(&ready!(read(context)));
+///     }
+/// }
+/// ```
+pub struct Link {
+    /// `None` after a panic.
+    end: Option<Box<dyn LinkEnd>>,
+    position: usize,
+}
+
+/// The end of a link on a client or on a member. See [`Link`] for the methods.
+pub(crate) trait LinkEnd: Send {
+    fn receive(&mut self, bytes: &[u8]);
+    fn wants_input(&self) -> bool;
+    fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>>;
+    fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()>;
+    fn election_timeout(&self) -> Duration;
+    fn fail(&mut self, failure: LinkFailure);
+    fn report_closed(&mut self) {}
+
+    /// Returns the end that continues the link in place of this one, after `poll_output`.
+    fn take_successor(&mut self) -> Option<Box<dyn LinkEnd>> {
+        None
+    }
+}
+
+/// Why a link has ended.
+pub(crate) struct LinkFailure {
+    pub(crate) reason: String,
+    /// Whether the same member will end the next link for the same reason.
+    pub(super) is_refusal: bool,
+}
+
+impl LinkFailure {
+    pub(crate) fn temporary(reason: impl fmt::Display) -> Self {
+        Self { reason: reason.to_string(), is_refusal: false }
+    }
+}
+
+impl Link {
+    pub(crate) fn new(end: impl LinkEnd + 'static) -> Self {
+        Self { end: Some(Box::new(end)), position: 0 }
+    }
+
+    pub(super) fn at(self, position: usize) -> Self {
+        Self { position, ..self }
+    }
+
+    /// Returns the member to connect to: a position in the list of addresses, modulo its length.
+    ///
+    /// A client begins at a random position, and continues at the next one if a link fails. Behind
+    /// a load balancer, a connector can ignore it. On a member, it is 0.
+    pub fn position(&self) -> usize {
+        self.position
+    }
+
+    /// Passes bytes from the other end, in pieces of any size.
+    ///
+    /// Call [`poll_output`](Self::poll_output) afterwards. Invalid bytes end the link.
+    pub fn receive(&mut self, bytes: &[u8]) {
+        self.call(|end| end.receive(bytes));
+    }
+
+    /// Returns whether the transport should read. This bounds the memory of the link.
+    ///
+    /// It becomes true again only in [`poll_output`](Self::poll_output).
+    pub fn wants_input(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| end.wants_input())
+    }
+
+    /// Does the work of the link, and returns the next bytes to write. `None` ends the stream.
+    ///
+    /// Call this only after the previous bytes are written, so that the link does no work for a
+    /// peer that does not read. Continue to read meanwhile, and call
+    /// [`poll_closed`](Self::poll_closed).
+    pub fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        match self.call(|end| (end.poll_output(context), end.take_successor())) {
+            Some((_, Some(successor))) => {
+                self.end = Some(successor);
+                self.poll_output(context)
+            }
+            Some((output, None)) => output,
+            None => Poll::Ready(None),
+        }
+    }
+
+    /// Waits until the library has given up the link.
+    ///
+    /// Call this instead of [`poll_output`](Self::poll_output) while the transport connects, or
+    /// waits for a write. It also does the work for which other clients wait.
+    pub fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.call(|end| end.poll_closed(context)).unwrap_or(Poll::Ready(()))
+    }
+
+    /// Returns how long the transport waits for a read or a write before it ends the link.
+    ///
+    /// This is ten election timeouts. A client sends two pings per election timeout.
+    pub fn idle_timeout(&self) -> Duration {
+        let timeout = |end: &dyn LinkEnd| end.election_timeout().saturating_mul(IDLE_TIMEOUTS);
+        self.end.as_deref().map_or(Duration::ZERO, timeout)
+    }
+
+    /// Reports that the other side has closed or reset the connection. End the link afterwards.
+    ///
+    /// Unless the client returns, a member then ends its sessions that
+    /// [end on a crash](crate::lease::OpenSession::end_on_crash). Without the report, they expire.
+    /// Do not call this after a timeout, or if this side closes the connection.
+    pub fn report_closed(&mut self) {
+        self.call(|end| end.report_closed());
+    }
+
+    /// Ends the link. On a client, the timeout errors of calls contain the reason.
+    pub fn fail(mut self, reason: impl fmt::Display) {
+        self.call(|end| end.fail(LinkFailure::temporary(reason)));
+    }
+
+    /// Like [`fail`](Self::fail), for a reason that recurs, such as a rejected certificate.
+    ///
+    /// If most links end in this way, the client is [refused](crate::client::ConnectionState).
+    pub fn refuse(mut self, reason: impl fmt::Display) {
+        self.call(|end| end.fail(LinkFailure { reason: reason.to_string(), is_refusal: true }));
+    }
+
+    /// Calls the end of the link. A panic in it only ends the link.
+    fn call<T>(&mut self, method: impl FnOnce(&mut dyn LinkEnd) -> T) -> Option<T> {
+        let end = self.end.as_deref_mut()?;
+        let result = catch_unwind(AssertUnwindSafe(|| method(end))).inspect_err(|panic| {
+            tracing::error!(panic = panic_text(&**panic), "a panic has ended the link of a client");
+            self.end = None;
+        });
+        result.ok()
+    }
+}
+
+impl fmt::Debug for Link {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Link").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,57 @@
+//! Clients: the same [`Store`] in a process that neither votes nor holds the data.
+//!
+//! The crate `quorate-tcp` connects clients over TCP with TLS. The items of this module are for
+//! other transports. A client has all calls of a store, within its [`Access`]. When its member
+//! fails, it continues on another one: each write is applied at most once and has its response,
+//! revisions never go back, and watchers miss nothing. The [guide](guides::clients) lists
+//! what differs from a node.
+//!
+//! ```no_run
+//! # async fn example(connector: impl quorate::client::Connector) -> quorate::Result<()> {
+//! let store = quorate::client::connect(connector).await?;
+//! store.queue("jobs").enqueue("resize image 7").await?;
+//! store.disconnect().await
+//! # }
+//! ```
+
+// This folder has both ends of a link.
+//
+// ```text
+//   Store ─► backend/ ─ Link ══ a transport ══ Link ── server/ ─► Store, restricted ─► node
+//            agent                                     one for each client
+// ```
+//
+// A client uses one link at a time, to any member. It keeps everything that outlives a link: its
+// pending requests, the positions of its watchers, and the deadlines of its leases. A member
+// keeps only what the next member can do without. `frame.rs` lists what they send to each other.
+//
+// Invariants:
+// - A write is applied at most once, through however many members the client sends it
+//   (`backend/writes.rs`).
+// - The revisions that a client sees never fall: a member welcomes it only after it has reached
+//   the highest of them.
+// - A member checks every request against the access of the client, with the same code as a
+//   restricted handle. It trusts nothing that the client has checked.
+// - A member does work for a link only while the client takes the results, so a client that never
+//   reads costs bounded memory.
+
+pub(crate) mod backend;
+pub(crate) mod frame;
+mod link;
+mod local_connector;
+#[cfg(feature = "metrics")]
+pub(crate) mod metrics_publisher;
+mod server;
+pub(crate) mod stream;
+mod thread;
+
+pub(crate) use self::backend::{Client, ClientHost};
+pub(crate) use self::frame::{ClientFrame, MAX_MEMBER_FRAME_BYTES, MemberFrame, MemberMessage};
+pub use self::link::{Connector, Link};
+pub(crate) use self::link::{LinkEnd, LinkFailure};
+pub use self::local_connector::LocalConnector;
+pub use self::server::ClientServer;
+pub(crate) use self::server::{AdminAcceptor, log_administration};
+pub(crate) use self::stream::{LinkStream, MAX_WINDOW_BYTES};
+pub use self::thread::connect;
+pub use crate::requests::ConnectionState;

@@ -1,0 +1,128 @@
+//! The first message of a member on a link: a welcome or a refusal.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::ServedClient;
+use crate::base::format::{Format, FormatRange};
+use crate::base::ids::{ClusterId, Revision};
+use crate::base::sync::atomic::Ordering;
+use crate::base::time::Instant;
+use crate::client::frame::{MemberFrame, MemberMessage};
+use crate::client::link::{LinkEnd, LinkFailure};
+use crate::client::stream::LinkStream;
+use crate::error::{Error, ErrorKind, Result};
+use crate::requests::{BackendInfo, Request};
+use crate::transport::Lane;
+
+impl ServedClient {
+    /// Returns the end that continues the link of an administrator.
+    pub(super) fn accept_administrator(
+        &self,
+        formats: FormatRange,
+        stream: &mut LinkStream,
+    ) -> Result<Box<dyn LinkEnd>> {
+        link_format(self.store.info().format, self.store.limits().formats, formats)?;
+        let admin = self
+            .server
+            .admin
+            .as_ref()
+            .ok_or_else(|| Error::denied("this server does not accept administrators"))?;
+        Ok(admin.accept(&self.name, &self.store, std::mem::take(stream)))
+    }
+
+    /// Waits until this member can serve a client that has seen a revision of a cluster.
+    pub(super) async fn welcome(
+        &self,
+        formats: FormatRange,
+        cluster: ClusterId,
+        seen: Revision,
+    ) -> Result<MemberMessage> {
+        self.store.check_open()?;
+        self.server.backend.check_readable()?;
+        let before = self.store.info();
+        let limits = self.store.limits();
+        // The read also keeps a new client from choosing a cluster that may never open.
+        if before.cluster != cluster || before.revision < seen {
+            self.store.submit::<()>(Request::Probe, limits.election_timeout).await?;
+        }
+        let info = self.store.info();
+        if cluster.get() != 0 && (info.cluster != cluster || info.revision < seen) {
+            // The text has no current revision, so that the client lists it once for all members.
+            let cause = if info.cluster == cluster {
+                format!("the member lacks revision {seen}, which the client has seen")
+            } else {
+                format!("the member is in cluster {}, but the client in {cluster}", info.cluster)
+            };
+            let text = format!("{cause}: if the cluster was replaced, connect anew");
+            return Err(Error::new(ErrorKind::Foreign, text));
+        }
+        let format = link_format(info.format, limits.formats, formats)?;
+        self.presence.lock().report_connection();
+        let BackendInfo { cluster, member, .. } = info;
+        let links = &self.server.links;
+        let clients = links.load(Ordering::Relaxed);
+        Ok(MemberMessage::Welcome { format, cluster, member, limits, clients })
+    }
+}
+
+/// Returns the format of a link: that of the cluster, or the one before for an older client.
+fn link_format(cluster: Format, member: FormatRange, client: FormatRange) -> Result<Format> {
+    let format = cluster.min(client.newest());
+    if member.contains(format) && client.contains(format) {
+        return Ok(format);
+    }
+    let older = if format < cluster { "the client" } else { "the members" };
+    let text = format!(
+        "the client supports {client}, but the cluster has format {cluster}, and the member \
+         supports {member}: upgrade {older}"
+    );
+    Err(Error::new(ErrorKind::UnsupportedFormat, text))
+}
+
+/// A link that sends one refusal, after the client has spoken.
+///
+/// A transport that closed a socket with unread bytes could discard the refusal.
+pub(super) struct RefusedLink {
+    refusal: Option<Bytes>,
+    has_received: bool,
+}
+
+impl RefusedLink {
+    pub(super) fn new(error: Error) -> Self {
+        let mut stream = LinkStream::default();
+        let (term, revision) = Default::default();
+        let message = MemberMessage::Refused(error);
+        stream.send(Lane::Bulk, &MemberFrame { term, revision, message });
+        Self {
+            refusal: stream.take_output(Instant::default(), Duration::ZERO),
+            has_received: false,
+        }
+    }
+}
+
+impl LinkEnd for RefusedLink {
+    fn receive(&mut self, _: &[u8]) {
+        self.has_received = true;
+    }
+
+    fn wants_input(&self) -> bool {
+        true
+    }
+
+    fn poll_output(&mut self, _: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        if self.has_received { Poll::Ready(self.refusal.take()) } else { Poll::Pending }
+    }
+
+    fn poll_closed(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Pending
+    }
+
+    fn election_timeout(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    fn fail(&mut self, _: LinkFailure) {}
+}

@@ -1,0 +1,183 @@
+//! Checks the access and the limits of the lookups of clients, and passes them to the node.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::ServedClient;
+use crate::api::call::FromResponse;
+use crate::api::kv::MIN_RELAYED_TXN_OPS;
+use crate::base::ids::LeaseId;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::{KeyRange, STEP_KEYS};
+use crate::requests::{
+    ChunkQuery, Freshness, KeyHash, Lookup, MAX_NAMED_LEASES, MAX_RESPONSE_BYTES, Request, Response,
+};
+use crate::requests::{LeaseInfo, LeaseState};
+use crate::state_machine::LeaseKeys;
+use crate::state_machine::lease::LeaseFilter;
+use crate::state_machine::queue::check_directory;
+use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
+
+/// The maximum size of the keys and values in a chunk.
+const MAX_CHUNK_BYTES: usize = 1 << 20;
+
+/// The number of keys that all reads of one request may return. It bounds the memory of a response
+/// before its size is known.
+const MAX_RESPONSE_KEYS: usize = MAX_RESPONSE_BYTES / 32;
+
+impl ServedClient {
+    pub(super) async fn look_up(&self, lookup: Lookup, timeout: Duration) -> Result<Response> {
+        match lookup {
+            Lookup::Keys { txn, freshness } => {
+                self.read_keys(txn, freshness, timeout).await.map(Response::Keys)
+            }
+            Lookup::Chunk { query, freshness } => {
+                self.read(Lookup::Chunk { query: self.limit_chunk(query)?, freshness }, timeout)
+                    .await
+            }
+            // The restricted handle checks the access to the key. A wait takes no turn.
+            Lookup::AwaitRevision(_) | Lookup::AwaitKeyGone(_) => {
+                self.store.look_up(lookup, timeout).await?.complete().await
+            }
+            Lookup::AwaitJob(ref queue) => {
+                check_directory(queue)?;
+                self.store.scope().check_read(&KeyRange::prefix(queue))?;
+                self.store.start(Request::lookup(lookup), timeout)?.await
+            }
+            // The futures of the rare lookups would make that of every read large.
+            other => Box::pin(self.scan_turn.run(self.inspect(other, timeout))).await,
+        }
+    }
+
+    /// Runs a lookup that copies a part of the state.
+    async fn inspect(&self, lookup: Lookup, timeout: Duration) -> Result<Response> {
+        let store = &self.store;
+        Ok(match lookup {
+            Lookup::Lease { lease, filter, with_keys } => {
+                Response::Lease(self.read_lease(lease, filter.scope, with_keys, timeout).await?)
+            }
+            Lookup::Leases { filter, after } => {
+                let filter = LeaseFilter { owner: store.scope().lease_filter().owner, ..filter };
+                store.submit(Request::lookup(Lookup::Leases { filter, after }), timeout).await?
+            }
+            Lookup::Attributes(range) => {
+                store.scope().check_maintenance("read attributes")?;
+                store.submit(Request::lookup(Lookup::Attributes(range)), timeout).await?
+            }
+            Lookup::Hash(at) => {
+                let hashed = store.hash().at(at.unwrap_or_default()).await?;
+                let current = hashed.header.revision;
+                let value = hashed.hash;
+                Response::Hash(KeyHash {
+                    current,
+                    value,
+                    revision: hashed.revision,
+                    compacted: hashed.compacted,
+                })
+            }
+            Lookup::ClientNames(mut keys) => {
+                keys.truncate(MAX_NAMED_LEASES);
+                keys.iter().try_for_each(|key| store.scope().check_read_key(key))?;
+                store.submit(Request::lookup(Lookup::ClientNames(keys)), timeout).await?
+            }
+            Lookup::MemberNames | Lookup::Clock => {
+                store.submit(Request::lookup(lookup), timeout).await?
+            }
+            other => unreachable!("`look_up` handles {other:?}"),
+        })
+    }
+
+    async fn read(&self, lookup: Lookup, timeout: Duration) -> Result<Response> {
+        self.scan_turn.complete(self.store.look_up(lookup, timeout).await?).await
+    }
+
+    async fn read_keys(
+        &self,
+        mut txn: TxnCommand,
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<TxnCommandResponse> {
+        let store = &self.store;
+        let limits = self.store.limits();
+        if !txn.is_read_only() {
+            return Err(Error::invalid("the transaction of a lookup is not read-only"));
+        }
+        txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;
+        store.scope().check_txn(&txn)?;
+        let max_keys = limit_pages(&mut txn);
+        let response = self.read(Lookup::Keys { txn, freshness }, timeout).await?;
+        let response = TxnCommandResponse::from_response(response)?;
+        check_pages(&response, max_keys)?;
+        store.check_response_size(|| response.data_bytes())?;
+        Ok(response)
+    }
+
+    fn limit_chunk(&self, mut query: ChunkQuery) -> Result<ChunkQuery> {
+        query.range.check()?;
+        self.store.scope().check_read(&query.range)?;
+        if query.after.as_ref().is_some_and(|after| !query.range.contains(after)) {
+            return Err(Error::invalid("a chunk begins outside of its range"));
+        }
+        query.max_keys = query.max_keys.clamp(1, STEP_KEYS);
+        query.max_bytes = query.max_bytes.min(MAX_CHUNK_BYTES);
+        Ok(query)
+    }
+
+    async fn read_lease(
+        &self,
+        lease: LeaseId,
+        scope: Bytes,
+        with_keys: bool,
+        timeout: Duration,
+    ) -> Result<LeaseState> {
+        let request = self.store.scoped(&scope).time_to_live(lease).timeout(timeout);
+        let found = if with_keys { request.keys() } else { request }.await?;
+        let bytes = found.keys.iter().map(|key| scope.len() + key.len() + size_of::<u32>()).sum();
+        self.store.check_response_size(|| bytes)?;
+        let keys = found.keys.iter().map(|key| [&scope[..], key].concat().into()).collect();
+        let info = found.granted.zip(found.remaining);
+        let info =
+            info.map(|(granted_ttl, remaining_ttl)| LeaseInfo { granted_ttl, remaining_ttl });
+        Ok(LeaseState { revision: found.header.revision, info, keys: LeaseKeys::Listed(keys) })
+    }
+}
+
+/// Limits the reads of a transaction to one key more than each may return. Returns that maximum.
+pub(super) fn limit_pages(txn: &mut TxnCommand) -> usize {
+    fn visit(txn: &mut TxnCommand, on_limit: &mut impl FnMut(&mut usize)) {
+        for op in txn.success.iter_mut().chain(&mut txn.failure) {
+            match op {
+                OpCommand::Range(query) if query.range.single().is_none() => {
+                    on_limit(&mut query.limit);
+                }
+                OpCommand::Txn(nested) => visit(nested, on_limit),
+                _ => {}
+            }
+        }
+    }
+    let mut ranges = 0;
+    visit(txn, &mut |_| ranges += 1);
+    let max_keys = (MAX_RESPONSE_KEYS / usize::max(ranges, 1)).max(1);
+    visit(txn, &mut |limit| {
+        if *limit == 0 || *limit > max_keys {
+            *limit = max_keys + 1;
+        }
+    });
+    max_keys
+}
+
+/// Fails if a read has reached the limit that [`limit_pages`] has set.
+pub(super) fn check_pages(response: &TxnCommandResponse, max_keys: usize) -> Result<()> {
+    response.responses.iter().try_for_each(|response| match response {
+        OpCommandResponse::Txn(nested) => check_pages(nested, max_keys),
+        OpCommandResponse::Range { page, .. } if page.kvs.len() > max_keys => {
+            let text = format!(
+                "a read returns too many keys for a client (limit {max_keys}): set a limit, or \
+                 read the range in chunks"
+            );
+            Err(Error::new(ErrorKind::TooLarge, text))
+        }
+        _ => Ok(()),
+    })
+}

@@ -1,0 +1,140 @@
+//! The member's side of clients: it runs their requests on a restricted handle.
+
+mod greeting;
+mod link;
+mod lookups;
+mod presence;
+mod relay;
+mod tasks;
+mod watchers;
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use self::greeting::RefusedLink;
+use self::link::MemberLink;
+use self::presence::LinkPresence;
+use super::{Link, LinkEnd, LinkStream};
+use crate::api::{Access, Store};
+use crate::base::application_code::log_event;
+use crate::base::members::MAX_NAME_BYTES;
+use crate::base::sync::Mutex;
+use crate::base::sync::atomic::{AtomicU64, AtomicUsize};
+use crate::error::Error;
+use crate::requests::Backend;
+
+/// Serves the [clients](crate::client) of a node. Created by
+/// [`Node::client_server`](crate::Node::client_server).
+///
+/// A transport authenticates each client, and then carries the [`Link`] that the server returns.
+/// The transport also limits their number. An idle link takes a few KiB. A link whose client stalls
+/// or never reads takes up to about 16 MiB for its watchers and waiting calls, 16 MiB for its
+/// requests, and the results of these requests. All links end when the node ends.
+///
+/// ```no_run
+/// # fn example(node: quorate::Node) {
+/// use quorate::{Access, KeyRange};
+///
+/// let server = node.client_server();
+/// // For each connection, after its certificate has named a worker:
+/// let link = server.accept("worker", Access::none().read_write(KeyRange::prefix("jobs/")));
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct ClientServer {
+    shared: Arc<ClientServerShared>,
+}
+
+/// Serves the links of administrators.
+pub(crate) trait AdminAcceptor: Send + Sync {
+    /// Returns the end that continues a link. `store` has the access of the client `name`.
+    fn accept(&self, name: &Bytes, store: &Store, stream: LinkStream) -> Box<dyn LinkEnd>;
+}
+
+/// Logs that the client `name` uses its right to administer on the node of `store`.
+pub(crate) fn log_administration(store: &Store, name: &[u8], action: String) {
+    let cluster = store.info().cluster;
+    let id = store.info().member;
+    let client = String::from_utf8_lossy(name).into_owned();
+    log_event(move || tracing::info!(%cluster, %id, client, action, "an administrator acts"));
+}
+
+/// What all links of a member share.
+struct ClientServerShared {
+    /// `None` in the simulator, which has no threads.
+    admin: Option<Box<dyn AdminAcceptor>>,
+    backend: Arc<dyn Backend>,
+    /// An unrestricted handle.
+    store: Store,
+    /// The number of open links.
+    links: AtomicU64,
+    /// The number and the size of the pending requests of all links whose clients read.
+    pending: [AtomicUsize; 2],
+    /// When the last read was submitted that confirms the state for pings, in nanoseconds.
+    confirming_since: AtomicU64,
+}
+
+impl ClientServer {
+    pub(crate) fn new(backend: Arc<dyn Backend>, admin: Option<Box<dyn AdminAcceptor>>) -> Self {
+        let store = Store::new(Arc::clone(&backend));
+        let (links, pending, confirming_since) = Default::default();
+        let shared = ClientServerShared { admin, backend, store, links, pending, confirming_since };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// Returns the link for a new connection of the client `name`, which has `access`.
+    ///
+    /// Many clients can have the same name. They share their leases, and must trust each other. A
+    /// name has 1 to 255 bytes, or the link refuses the client. To change the access of a client,
+    /// end its links: it then connects again, and loses nothing.
+    pub fn accept(&self, name: &str, access: Access) -> Link {
+        if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
+            let len = name.len();
+            return Self::refuse(&format!(
+                "its name has {len} bytes (limit 1 to {MAX_NAME_BYTES})"
+            ));
+        }
+        let name = Bytes::copy_from_slice(name.as_bytes());
+        Link::new(MemberLink::new(ServedClient {
+            owns_all_leases: access.owns_all_leases(),
+            store: self
+                .shared
+                .store
+                .restricted(access.of_client(name.clone()))
+                .with_share(name.clone()),
+            presence: Mutex::new(LinkPresence::new(&self.shared.store, name.clone())),
+            name,
+            server: Arc::clone(&self.shared),
+            scan_turn: tasks::ScanTurn::default(),
+        }))
+    }
+
+    /// Returns a link that only tells the client why it is not served.
+    ///
+    /// If that is its first link, [`connect`](crate::client::connect) fails with
+    /// [`is_permission_denied`](Error::is_permission_denied). Otherwise it tries other members.
+    pub fn refuse(reason: &str) -> Link {
+        Link::new(RefusedLink::new(Error::denied(format!(
+            "the member refuses the client: {reason}"
+        ))))
+    }
+}
+
+impl fmt::Debug for ClientServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ClientServer").field(&self.shared.store).finish()
+    }
+}
+
+/// What the requests of one link share.
+struct ServedClient {
+    name: Bytes,
+    owns_all_leases: bool,
+    /// A handle with the access of the client.
+    store: Store,
+    server: Arc<ClientServerShared>,
+    scan_turn: tasks::ScanTurn,
+    presence: Mutex<LinkPresence>,
+}

@@ -1,0 +1,80 @@
+//! Reports to the cluster where a client with tied leases is (`state_machine/processes.rs`).
+//!
+//! A closed link shows a crash only if the client had no other reason to close it. A client also
+//! leaves a member that is silent or has no quorum, so such a member reports nothing.
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+
+use crate::api::Store;
+use crate::api::call::PendingResponse;
+use crate::client::frame::LinkIdentity;
+use crate::requests::Request;
+use crate::state_machine::{Command, LeaseProcess};
+
+/// The grace in which a client can return is the election timeout divided by this.
+const GRACE_DIVISOR: u32 = 3;
+
+/// What one link has reported about its client.
+pub(super) struct LinkPresence {
+    /// An unrestricted handle, with the share of the client.
+    store: Store,
+    name: Bytes,
+    identity: LinkIdentity,
+    /// Whether the connection must be reported, for the first time or again.
+    is_unreported: bool,
+    report: Option<PendingResponse>,
+}
+
+impl LinkPresence {
+    pub(super) fn new(store: &Store, name: Bytes) -> Self {
+        let store = store.with_share(name.clone());
+        Self { store, name, identity: LinkIdentity::default(), is_unreported: false, report: None }
+    }
+
+    pub(super) fn on_hello(&mut self, identity: LinkIdentity) {
+        self.identity = identity;
+        self.is_unreported = identity.process.is_some();
+    }
+
+    /// Records that the client requests a lease that is tied to its process.
+    pub(super) fn on_grant(&mut self, process: u64) {
+        self.identity.process = Some(process);
+    }
+
+    /// Reports the connection after a grant. The state has ignored any report from before it.
+    pub(super) fn on_granted(&mut self) {
+        self.is_unreported = true;
+        self.report_connection();
+    }
+
+    /// Reports the connection if that is due, or if the last report has failed.
+    pub(super) fn report_connection(&mut self) {
+        if let Some(result) = self.report.as_mut().and_then(FutureExt::now_or_never) {
+            self.is_unreported = self.is_unreported || result.is_err();
+            self.report = None;
+        }
+        if let Some(process) = self.process().filter(|_| self.is_unreported) {
+            let link = self.identity.number;
+            self.report = self.submit(&Command::ProcessConnected { process, link });
+            self.is_unreported = self.report.is_none();
+        }
+    }
+
+    /// Reports that the client has closed the link. If that fails, its leases expire instead.
+    pub(super) fn report_gone(&self) {
+        let Some(process) = self.process() else { return };
+        let grace = self.store.limits().election_timeout / GRACE_DIVISOR;
+        let grace = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX).max(1);
+        self.submit(&Command::ProcessGone { process, link: self.identity.number, grace });
+    }
+
+    fn process(&self) -> Option<LeaseProcess> {
+        self.identity.process.map(|id| LeaseProcess::Client { name: self.name.clone(), id })
+    }
+
+    fn submit(&self, command: &Command) -> Option<PendingResponse> {
+        let timeout = self.store.limits().request_timeout;
+        self.store.start(Request::Write(command.encode()), timeout).ok()
+    }
+}

@@ -1,0 +1,132 @@
+//! The pending requests of a link, as futures that the link polls itself.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+
+use crate::api::call::Steps;
+use crate::base::sync::atomic::{AtomicBool, Ordering};
+use crate::base::waker_set::{WakerSet, WakerSlot};
+use crate::client::frame::MemberMessage;
+use crate::error::Result;
+use crate::mvcc::watch::NotifierQueue;
+
+/// A set of futures. Each produces one message for the client.
+#[derive(Default)]
+pub(super) struct LinkTasks {
+    tasks: BTreeMap<u64, LinkTask>,
+    /// The ids of the tasks that were woken.
+    ready: Arc<NotifierQueue>,
+    /// The size of the requests of all tasks.
+    bytes: usize,
+}
+
+struct LinkTask {
+    future: Pin<Box<dyn Future<Output = MemberMessage> + Send>>,
+    waker: Arc<LinkTaskWaker>,
+    bytes: usize,
+}
+
+struct LinkTaskWaker {
+    id: u64,
+    is_queued: AtomicBool,
+    ready: Arc<NotifierQueue>,
+}
+
+impl Wake for LinkTaskWaker {
+    fn wake(self: Arc<Self>) {
+        if !self.is_queued.swap(true, Ordering::SeqCst) {
+            self.ready.push(self.id).into_iter().for_each(Waker::wake);
+        }
+    }
+}
+
+impl LinkTasks {
+    /// Adds a task for a request of `bytes` bytes. It replaces a task with the same id.
+    pub(super) fn spawn(
+        &mut self,
+        id: u64,
+        bytes: usize,
+        future: impl Future<Output = MemberMessage> + Send + 'static,
+    ) {
+        self.cancel(id);
+        let is_queued = AtomicBool::new(true);
+        let ready = Arc::clone(&self.ready);
+        let waker = Arc::new(LinkTaskWaker { id, is_queued, ready });
+        self.tasks.insert(id, LinkTask { future: Box::pin(future), waker, bytes });
+        self.bytes += bytes;
+        // The link is running, so it needs no wake.
+        drop(self.ready.push(id));
+    }
+
+    pub(super) fn cancel(&mut self, id: u64) {
+        self.bytes -= self.tasks.remove(&id).map_or(0, |task| task.bytes);
+    }
+
+    /// Polls the next task that was woken, and returns its message if it is complete.
+    pub(super) fn poll_next(&mut self) -> Option<MemberMessage> {
+        let id = self.ready.next(None)?;
+        let task = self.tasks.get_mut(&id)?;
+        task.waker.is_queued.store(false, Ordering::SeqCst);
+        let waker = Waker::from(Arc::clone(&task.waker));
+        let Poll::Ready(message) = task.future.as_mut().poll(&mut Context::from_waker(&waker))
+        else {
+            return None;
+        };
+        self.cancel(id);
+        Some(message)
+    }
+
+    pub(super) fn ready(&self) -> &NotifierQueue {
+        &self.ready
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.tasks.len()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+/// Lets one long read of a link run at a time, because each collects its result in memory.
+#[derive(Default)]
+pub(super) struct ScanTurn {
+    is_taken: AtomicBool,
+    waiting: Arc<WakerSet>,
+}
+
+/// Ends a turn when it is dropped.
+struct ScanGuard<'a>(&'a ScanTurn);
+
+impl ScanTurn {
+    /// Runs the steps that are left, if there are any.
+    pub(super) async fn complete<R>(&self, steps: Steps<R>) -> Result<R> {
+        match steps {
+            Steps::Done(response) => Ok(response),
+            steps @ Steps::Left(_) => self.run(steps.complete()).await,
+        }
+    }
+
+    pub(super) async fn run<R>(&self, scan: impl Future<Output = R>) -> R {
+        let mut waker = WakerSlot::new(&self.waiting);
+        let take = |context: &mut Context<'_>| {
+            waker.set(context.waker());
+            let was_taken = self.is_taken.swap(true, Ordering::SeqCst);
+            if was_taken { Poll::Pending } else { Poll::Ready(ScanGuard(self)) }
+        };
+        let _guard = poll_fn(take).await;
+        drop(waker);
+        scan.await
+    }
+}
+
+impl Drop for ScanGuard<'_> {
+    fn drop(&mut self) {
+        self.0.is_taken.store(false, Ordering::SeqCst);
+        WakerSet::wake(&self.0.waiting);
+    }
+}

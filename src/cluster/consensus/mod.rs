@@ -1,0 +1,530 @@
+//! Consensus: the Raft state machine of one member, without I/O, clocks or threads.
+//!
+//! This module wraps the `raft` crate (0.7.0). No other module uses that crate. The crate panics or
+//! loses data unless its caller follows the rules R1 to R15 below.
+//!
+//! # Lifecycle of a proposal
+//!
+//! ```text
+//!  propose([a, b])               one message, so one append per follower
+//!    | drain
+//!    +-> Send    append 5..=6    -> followers, before the leader's own sync (R4)
+//!    +-> Persist ticket 9: 5..=6 -> the log thread
+//!  step(ack 6 from a follower)   a quorum has the entries; this member has not synced them yet
+//!  persisted(9)                  notifies the crate, then sends the messages that waited (R3)
+//!    | drain
+//!    +-> Send    append (commit 6) -> followers
+//!    +-> Committed 5..=6           -> the state machine
+//! ```
+//!
+//! The caller passes inputs (`tick`, `step`, `propose`, `persisted`, ...) and then calls
+//! [`Consensus::drain`], which appends [`ConsensusEffect`]s. The caller must execute them in order:
+//! a message comes after every effect that it depends on.
+//!
+//! # Rules for driving the `raft` crate
+//!
+//! - R1: Process one `Ready` at a time: call `ready`, make its entries readable through the log
+//!   view, call `advance_append_async`. Pass no input in between.
+//! - R2: Send acknowledgements and votes only after their `Ready` and all earlier ones are durable,
+//!   even if their own `Ready` has nothing to write (`ready.rs`).
+//! - R3: Report a sync to the crate before sending the messages that waited for that sync.
+//! - R4: A leader sends without waiting for its own log, but only after its (term, vote) is
+//!   durable.
+//! - R5: Do not use the crate's lease-based reads. They can be stale.
+//! - R6: Never use the context of a read round twice (`read_rounds.rs`). A read round is a
+//!   heartbeat that confirms the leader before it serves reads.
+//! - R7: A leader that a configuration change demotes or removes steps down before the change is
+//!   applied.
+//! - R8: Apply a configuration change before advancing the applied index past it. Otherwise the
+//!   crate never leaves a joint configuration.
+//! - R9: Start no election while a snapshot is being installed.
+//! - R10: Compact entries only after they were delivered as committed.
+//! - R11: At start, clamp the commit index to the range of the log.
+//! - R12: The founder starts from a snapshot that contains it, at index 1 and term 1 or later.
+//!   A member that joins later starts empty. A member that lost its disk needs a new id.
+//! - R13: Validate every message before the crate sees it (`check.rs`).
+//! - R14: Report the outcome of every snapshot transfer. Until then the follower gets no entries.
+//! - R15: Return only the documented errors from the log view. The crate panics on all others.
+//!
+//! # Other invariants
+//!
+//! - Committed entries are delivered without gaps and once per boot. Configuration changes take
+//!   effect when they are delivered.
+//! - The same inputs produce the same effects: there is no randomness (`election_timeout.rs`).
+//!
+//! # Unused features of the crate
+//!
+//! The crate never forwards requests to the leader: the replica sends proposals and read requests
+//! in its own envelopes, and only the leader can transfer its leadership. Priorities, group commit,
+//! snapshot requests and asynchronous fetches are also unused: all entries that the crate can
+//! request are in memory.
+
+mod check;
+mod conf;
+mod election_timeout;
+mod log;
+mod logger;
+mod members;
+mod read_rounds;
+mod ready;
+mod start;
+mod status;
+pub mod stopped;
+mod wire;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raft::eraftpb::{self, MessageType};
+use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
+
+use self::check::MessageChecker;
+pub use self::check::{StepError, is_valid_offer};
+use self::election_timeout::{CampaignCounter, election_timeout};
+pub use self::log::EntryBlocks;
+use self::log::LogView;
+use self::read_rounds::ReadRounds;
+use self::ready::DurabilityTracker;
+use self::start::{check_start, proven_commit, raft_config};
+#[cfg(any(test, feature = "internals"))]
+pub use self::status::LogInspection;
+pub use self::status::{RaftRole, RoleInfo};
+pub use self::wire::Message;
+use super::io::LogWrite;
+use crate::base::entry::{ConfState, Entry, HardState, SnapshotMetadata};
+use crate::base::ids::{Index, NodeId, Term};
+use crate::error::{Error, ErrorKind};
+
+/// The maximum lag, in entries, of the target of a leadership transfer. Proposals fail until the
+/// target has caught up.
+const MAX_TRANSFER_LAG: u64 = 1_024;
+
+/// The recovered state and the settings that a member starts consensus with.
+#[derive(Clone, Debug)]
+pub struct ConsensusInit {
+    /// The id of this member. A member that lost its disk needs a new id.
+    pub id: NodeId,
+    /// The seed of read-round contexts. Must differ in each boot and on each member.
+    pub seed: u64,
+    /// A follower without a leader campaigns after `election_ticks..2 * election_ticks` ticks.
+    pub election_ticks: usize,
+    pub heartbeat_ticks: usize,
+    /// The maximum entry bytes in one append. A larger single entry is sent alone.
+    pub max_append_bytes: u64,
+    /// The maximum number of unacknowledged appends to one follower.
+    pub max_inflight: usize,
+    /// New batches fail above this number of uncommitted bytes. At least `max_append_bytes`.
+    pub max_uncommitted_bytes: u64,
+    /// The maximum entry bytes in one [`ConsensusEffect::Committed`].
+    pub max_apply_bytes: u64,
+    pub hard_state: HardState,
+    /// The position before the first entry. For a new member that joins an existing cluster, this
+    /// is the default value: all numbers are 0 and the configuration is empty (R12).
+    pub metadata: SnapshotMetadata,
+    /// The index of the restored state machine. Equal to `metadata.index`.
+    pub applied: Index,
+    /// The log, contiguous from `metadata.index + 1`.
+    pub entries: Vec<Entry>,
+}
+
+/// Identifies a write to the log. When it is durable, all writes with lower tickets are too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(u64);
+
+/// An action that the caller must execute. Effects are executed in order.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ConsensusEffect {
+    /// Send the message now.
+    Send { to: NodeId, message: Message },
+    /// Write to the log, sync it, and then call [`Consensus::persisted`] with the ticket.
+    Persist(LogWrite),
+    /// Apply these entries. A configuration change comes with the configuration that is valid from
+    /// its index on. An invalid change leaves the configuration unchanged, on every member.
+    Committed { entries: Vec<(Entry, Option<ConfState>)> },
+    /// The leader is confirmed: the reads of this round may run once `index` is applied.
+    ReadReady { round: u64, index: Index },
+    /// Send the snapshot to the follower, which then steps [`Message::snapshot`]. Report the
+    /// outcome with [`Consensus::report_snapshot`] in every case: until then the follower gets no
+    /// entries (R14).
+    SendSnapshot { to: NodeId, term: Term, metadata: SnapshotMetadata },
+    /// Create a snapshot and report it with [`Consensus::snapshot_saved`]. A follower needs a newer
+    /// snapshot, or one whose configuration includes that follower. Not repeated before the report.
+    CreateSnapshot,
+    /// Replace the state machine now: the snapshot is durable and the log starts after it.
+    InstallSnapshot { metadata: SnapshotMetadata },
+    /// Free the memory of these entries, which a snapshot covers. Use a background thread, because
+    /// there may be very many.
+    DiscardEntries { entries: EntryBlocks },
+    /// The role, the term or the known leader has changed. If this member was the leader, its
+    /// unconfirmed read rounds are cancelled.
+    RoleChanged(RoleInfo),
+}
+
+impl ConsensusEffect {
+    /// Returns whether the effect only moves a write or a read along.
+    pub fn serves_requests(&self) -> bool {
+        match self {
+            Self::Send { .. } | Self::ReadReady { .. } => true,
+            Self::Persist(write) => write.install_snapshot.is_none(),
+            _ => false,
+        }
+    }
+}
+
+/// The reason why a batch of proposals was rejected. No part of the batch was appended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProposeError {
+    #[error("this member is not the leader")]
+    NotLeader,
+    #[error("too many uncommitted bytes")]
+    Full,
+    #[error("a leadership transfer is in progress")]
+    Transferring,
+    #[error("the disk is stalled: a log sync has not completed in time")]
+    Stalled,
+    #[error("another configuration change is pending")]
+    ChangePending,
+    #[error("the configuration change is invalid, or removes or demotes the leader")]
+    InvalidChange,
+}
+
+/// The consensus state of one member.
+pub struct Consensus {
+    raw_node: RawNode<LogView>,
+    id: u64,
+    election_ticks: usize,
+    #[cfg(any(test, feature = "internals"))]
+    max_uncommitted_bytes: u64,
+    campaigns: CampaignCounter,
+    read_rounds: ReadRounds,
+    durability: DurabilityTracker,
+    /// The hard state in the last write to the log. Its `commit` may be older than that of
+    /// `hard_state`: a new commit index is written only together with other data.
+    written_hard_state: HardState,
+    /// The hard state of the last `Ready`.
+    hard_state: HardState,
+    /// Every entry up to this index was delivered as committed or is part of an installed snapshot.
+    delivered: u64,
+    /// Whether a log sync takes longer than allowed.
+    is_disk_overdue: bool,
+    /// The content of the last [`ConsensusEffect::RoleChanged`].
+    reported_role: RoleInfo,
+    effects: VecDeque<ConsensusEffect>,
+}
+
+impl Consensus {
+    /// Starts consensus from the durable state.
+    ///
+    /// Fails if that state or a setting is invalid, because the `raft` crate would panic.
+    pub fn new(start: ConsensusInit) -> Result<Self, Error> {
+        check_start(&start)?;
+        let config = raft_config(&start);
+        let hard_state = HardState { commit: proven_commit(&start), ..start.hard_state };
+        let base_index = start.metadata.index.get();
+        let log = LogView::new(start.metadata, hard_state, start.entries);
+        let raw_node = RawNode::new(&config, log, &logger::logger())
+            .map_err(|error| Error::config(format!("consensus cannot start: {error}")))?;
+        Ok(Self {
+            id: start.id.get(),
+            election_ticks: start.election_ticks,
+            #[cfg(any(test, feature = "internals"))]
+            max_uncommitted_bytes: start.max_uncommitted_bytes,
+            campaigns: CampaignCounter::default(),
+            read_rounds: ReadRounds::new(start.id.get(), start.seed),
+            durability: DurabilityTracker::default(),
+            written_hard_state: start.hard_state,
+            hard_state,
+            delivered: base_index,
+            is_disk_overdue: false,
+            reported_role: RoleInfo {
+                role: RaftRole::Follower,
+                term: hard_state.term,
+                leader: None,
+            },
+            effects: VecDeque::new(),
+            raw_node,
+        })
+    }
+
+    /// Advances time by one tick.
+    pub fn tick(&mut self) {
+        let raft = &self.raw_node.raft;
+        let term = raft.term;
+        let leads = raft.state == StateRole::Leader;
+        let has_leader = raft.leader_id != raft::INVALID_ID;
+        if !leads && !self.may_campaign() {
+            return;
+        }
+        // Replace the random timeout of the `raft` crate, which reads it only in `tick`.
+        let campaigns = self.campaigns.count_in_term(term, has_leader);
+        let voters = raft.prs().conf().voters().ids();
+        let timeout =
+            election_timeout(self.id, voters.iter(), term, campaigns, self.election_ticks);
+        let raft = &mut self.raw_node.raft;
+        raft.set_randomized_election_timeout(timeout);
+        if !leads && raft.election_elapsed + 1 >= timeout {
+            if raft.promotable() {
+                self.campaigns.increment();
+            } else if has_leader {
+                // The `raft` crate forgets a silent leader only in a campaign.
+                self.step_down();
+            }
+        }
+        self.raw_node.tick();
+    }
+
+    /// Starts an election at once if this member is the only voter, instead of after a timeout.
+    pub fn campaign_if_sole_voter(&mut self) {
+        if self.is_sole_voter()
+            && self.may_campaign()
+            && self.raw_node.raft.state != StateRole::Leader
+        {
+            // After an error the next tick tries again.
+            drop(self.raw_node.campaign());
+        }
+    }
+
+    /// Processes a message of another member. `from` is the sender that the transport identified.
+    pub fn step(&mut self, from: NodeId, message: Message) -> Result<(), StepError> {
+        let mut m = message.0;
+        // Messages from the network contain no member ids. Messages within a process have `to` and
+        // `from`.
+        if m.to == 0 && m.from == 0 {
+            m.to = self.id;
+            m.from = from.get();
+        }
+        if m.from != from.get() {
+            return Err(StepError::Invalid("the sender id is not that of the connected peer"));
+        }
+        let checks = MessageChecker {
+            raft: &self.raw_node.raft,
+            read_rounds: &self.read_rounds,
+            is_vote_durable: self.is_vote_durable(),
+            may_campaign: self.may_campaign(),
+        };
+        checks.check(&m)?;
+        if !checks.is_outdated(&m) {
+            // The `raft` crate rejects local message kinds and responses from unknown members.
+            self.raw_node.step(m).map_err(|_| StepError::Invalid("rejected by the raft crate"))?;
+        }
+        Ok(())
+    }
+
+    /// Appends a batch to the log if this member is the leader. An empty batch has no effect.
+    pub fn propose(&mut self, batch: Vec<Bytes>) -> Result<(), ProposeError> {
+        let entry = |data| eraftpb::Entry { data, ..Default::default() };
+        self.propose_entries(batch.into_iter().map(entry).collect())
+    }
+
+    /// Fails if this member cannot append entries now.
+    fn check_proposal(&self) -> Result<(), ProposeError> {
+        let raft = &self.raw_node.raft;
+        // On a follower, the `raft` crate would forward the entries to the leader. This member
+        // would get no response, and might propose them again.
+        if raft.state != StateRole::Leader {
+            return Err(ProposeError::NotLeader);
+        }
+        if raft.lead_transferee.is_some() {
+            return Err(ProposeError::Transferring);
+        }
+        if self.is_disk_overdue {
+            return Err(ProposeError::Stalled);
+        }
+        Ok(())
+    }
+
+    /// Proposes all entries in one message, so that each follower receives a single append.
+    fn propose_entries(&mut self, entries: Vec<eraftpb::Entry>) -> Result<(), ProposeError> {
+        self.check_proposal()?;
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let mut m = eraftpb::Message {
+            msg_type: MessageType::MsgPropose,
+            from: self.id,
+            ..Default::default()
+        };
+        m.set_entries(entries.into());
+        self.raw_node.step(m).map_err(|_| ProposeError::Full)
+    }
+
+    /// Starts a read round for all waiting reads: it confirms that this member is the leader.
+    ///
+    /// Reads that arrive later need another round. Returns `None` unless this member is the leader
+    /// and has committed an entry in its term.
+    pub fn start_read_round(&mut self) -> Option<u64> {
+        let raft = &self.raw_node.raft;
+        let term = raft.term;
+        // Unless all conditions hold, the `raft` crate drops the request without an error.
+        if raft.state != StateRole::Leader || !raft.promotable() || !raft.commit_to_current_term() {
+            return None;
+        }
+        let reads_before = raft.pending_read_count() + raft.ready_read_count();
+        let (round, context) = self.read_rounds.next_round(term);
+        let entry = eraftpb::Entry { data: context, ..Default::default() };
+        let mut m = eraftpb::Message { msg_type: MessageType::MsgReadIndex, ..Default::default() };
+        m.set_entries(vec![entry].into());
+        self.raw_node.step(m).ok()?;
+        let raft = &self.raw_node.raft;
+        let reads = raft.pending_read_count() + raft.ready_read_count();
+        (reads > reads_before).then_some(round)
+    }
+
+    /// Transfers leadership to `to`. Fails if `to` cannot take over quickly.
+    pub fn transfer_leadership(&mut self, to: NodeId) -> Result<(), Error> {
+        let raft = &self.raw_node.raft;
+        let refuse = |why: &str| {
+            Err(Error::new(
+                ErrorKind::Unavailable,
+                format!("cannot transfer leadership to member {to}: {why}"),
+            ))
+        };
+        if raft.state != StateRole::Leader {
+            return refuse("this member is not the leader");
+        }
+        if !raft.prs().conf().voters().contains(to.get()) {
+            return refuse("it is not a voter");
+        }
+        let last = raft.raft_log.last_index();
+        match raft.prs().get(to.get()) {
+            _ if to.get() == self.id => Ok(()),
+            Some(peer) if !peer.recent_active => refuse("it is unreachable"),
+            Some(peer) if peer.state == ProgressState::Snapshot => refuse("it needs a snapshot"),
+            Some(peer) if last > peer.matched + MAX_TRANSFER_LAG => {
+                let lag = last - peer.matched;
+                refuse(&format!("its log is {lag} entries behind (limit {MAX_TRANSFER_LAG})"))
+            }
+            _ => {
+                self.raw_node.transfer_leader(to.get());
+                Ok(())
+            }
+        }
+    }
+
+    /// Reports that the connection to `peer` broke. Call this once each time: messages may be lost.
+    pub fn report_unreachable(&mut self, peer: NodeId) {
+        self.raw_node.report_unreachable(peer.get());
+    }
+
+    /// Reports the outcome of a [`ConsensusEffect::SendSnapshot`] (R14).
+    ///
+    /// `sent` is true if the follower confirmed that it processed the message, and false if the
+    /// transfer failed, timed out or was cancelled.
+    pub fn report_snapshot(&mut self, peer: NodeId, sent: bool) {
+        let status = if sent { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+        self.raw_node.report_snapshot(peer.get(), status);
+    }
+
+    /// Reports a durable snapshot of this member. It is offered to followers until a newer one is
+    /// reported.
+    pub fn snapshot_saved(&mut self, metadata: SnapshotMetadata) {
+        // A snapshot contains only applied entries, and only delivered entries can be applied.
+        if metadata.index.get() <= self.delivered && conf::validate(&metadata.conf).is_ok() {
+            self.raw_node.mut_store().set_saved_snapshot(metadata);
+        }
+    }
+
+    /// Removes entries up to and including `upto` from memory. Keeps those that are still needed.
+    ///
+    /// A follower that needs a removed entry must receive a snapshot that covers all removed
+    /// entries. The caller should therefore keep some entries before the newest saved snapshot.
+    pub fn compact(&mut self, upto: Index) {
+        let raft = &self.raw_node.raft;
+        let mut upto = self.removable(upto.get());
+        // A follower that is receiving a snapshot needs the entries after that snapshot.
+        if raft.state == StateRole::Leader {
+            for (_, peer) in raft.prs().iter().filter(|(_, p)| p.state == ProgressState::Snapshot) {
+                upto = upto.min(peer.pending_snapshot);
+            }
+        }
+        let entries = self.raw_node.mut_store().compact(upto);
+        self.discard_entries(entries);
+        let unstable = &mut self.raw_node.raft.raft_log.unstable.entries;
+        if unstable.is_empty() {
+            // The `raft` crate never shrinks this buffer after a burst.
+            unstable.shrink_to(1_024);
+        }
+    }
+
+    /// Returns `upto`, or the last entry that may be removed from memory if that comes first.
+    ///
+    /// R10: only delivered entries may be removed. Otherwise the `raft` crate skips committed
+    /// entries silently, or panics in elections.
+    fn removable(&self, upto: u64) -> u64 {
+        upto.min(self.delivered).min(self.raw_node.raft.raft_log.applied)
+    }
+
+    /// Removes log entries from memory that all members have: at most a block, or `part_bytes`.
+    ///
+    /// A leader knows what the others have, and a follower relies on `reported`. They can need
+    /// these entries again only if they lose their data, and then they receive a snapshot.
+    pub fn discard_replicated(&mut self, reported: Index, part_bytes: u64) {
+        let raft = &self.raw_node.raft;
+        let replicated = if raft.state == StateRole::Leader {
+            raft.prs().iter().map(|(_, peer)| peer.matched).min().expect("a leader is a member")
+        } else {
+            reported.get()
+        };
+        if let Some(upto) = self.raw_node.store().first_part(self.removable(replicated), part_bytes)
+        {
+            // This takes less than a millisecond. A job for another thread would take longer.
+            drop(self.raw_node.mut_store().compact(upto));
+        }
+    }
+
+    /// Returns the last entry that is not among the newest `bytes` of the log in memory.
+    pub fn last_before_newest(&self, bytes: u64) -> Index {
+        Index::new(self.raw_node.store().last_before_newest(bytes))
+    }
+
+    fn discard_entries(&mut self, entries: EntryBlocks) {
+        if !entries.is_empty() {
+            self.effects.push_back(ConsensusEffect::DiscardEntries { entries });
+        }
+    }
+
+    /// Sets whether a log sync is overdue. While it is, a follower starts no election and a leader
+    /// accepts no proposals.
+    pub fn set_disk_overdue(&mut self, overdue: bool) {
+        self.is_disk_overdue = overdue;
+    }
+
+    /// Returns whether this member may start an election.
+    fn may_campaign(&self) -> bool {
+        !self.is_disk_overdue
+            && !self.is_restoring()
+            && (!self.is_sole_voter() || self.is_log_durable())
+    }
+
+    /// Returns whether a received snapshot is not applied yet. An election would then panic (R9).
+    fn is_restoring(&self) -> bool {
+        self.durability.is_installing() || self.raw_node.snap().is_some()
+    }
+
+    /// Returns whether this member is the only voter. It then wins every election at once.
+    fn is_sole_voter(&self) -> bool {
+        let raft = &self.raw_node.raft;
+        raft.promotable() && raft.prs().conf().voters().ids().len() == 1
+    }
+
+    /// Returns whether the whole log is durable, which the `raft` crate requires of a new leader.
+    ///
+    /// With several voters, the log of an elected leader is always durable, because vote requests
+    /// wait for the disk (R2). A sole voter sends no vote requests, so it must check this first.
+    fn is_log_durable(&self) -> bool {
+        let log = &self.raw_node.raft.raft_log;
+        self.durability.is_idle()
+            && log.unstable_entries().is_empty()
+            && log.last_index() == log.persisted
+    }
+
+    /// Returns whether the current (term, vote) is durable.
+    fn is_vote_durable(&self) -> bool {
+        let raft = &self.raw_node.raft;
+        (raft.term, raft.vote) == (self.hard_state.term.get(), self.hard_state.vote.get())
+            && self.durability.is_durable(self.durability.last_vote_change())
+    }
+}

@@ -1,0 +1,110 @@
+//! The checks and the settings with which consensus starts.
+
+use raft::ReadOnlyOption;
+
+use super::{ConsensusInit, conf};
+use crate::base::entry::{ConfState, EntryKind};
+use crate::base::ids::{COUNTER_LIMIT, Index};
+use crate::error::Error;
+
+/// The longest election timeout in ticks. Prevents overflow in tick arithmetic.
+const MAX_ELECTION_TICKS: usize = 1 << 20;
+
+/// Rejects a start state that would make the `raft` crate panic.
+pub(super) fn check_start(start: &ConsensusInit) -> Result<(), Error> {
+    let ConsensusInit { metadata, hard_state, .. } = start;
+    if start.id.get() == 0 {
+        return Err(Error::config("the member id must not be 0"));
+    }
+    if start.election_ticks > MAX_ELECTION_TICKS {
+        return Err(Error::config(format!(
+            "the election timeout is too long: {} ticks (limit {MAX_ELECTION_TICKS})",
+            start.election_ticks
+        )));
+    }
+    let is_new_member = metadata.conf == ConfState::default();
+    if is_new_member {
+        // R12: a new member that replays a log would become the only voter and elect itself.
+        if metadata.index.get() != 0 || metadata.term.get() != 0 || !start.entries.is_empty() {
+            return Err(Error::corrupt("the log has no cluster configuration"));
+        }
+    } else {
+        // R12: if the log started at index 0, new members would replay it instead of receiving a
+        // snapshot. Term 0 causes a panic in pre-votes.
+        if metadata.index.get() == 0 || metadata.term.get() == 0 {
+            return Err(Error::corrupt("the log must start at index 1 and term 1 or later"));
+        }
+        conf::validate(&metadata.conf).map_err(|why| {
+            Error::corrupt(format!("the cluster configuration is invalid: {why}"))
+        })?;
+    }
+    if start.applied != metadata.index {
+        return Err(Error::corrupt(format!(
+            "the state machine is at index {}, but the log starts after index {}",
+            start.applied, metadata.index
+        )));
+    }
+    let mut previous = (metadata.index, metadata.term);
+    for entry in &start.entries {
+        if previous.0.get().checked_add(1) != Some(entry.index.get()) || entry.term < previous.1 {
+            return Err(Error::corrupt(format!(
+                "entry {} of term {} does not follow entry {} of term {}",
+                entry.index, entry.term, previous.0, previous.1
+            )));
+        }
+        previous = (entry.index, entry.term);
+    }
+    if hard_state.term < previous.1 || previous.0.get().max(hard_state.term.get()) >= COUNTER_LIMIT
+    {
+        return Err(Error::corrupt(format!(
+            "the log ends at index {} of term {}, but the recorded term is {}",
+            previous.0, previous.1, hard_state.term
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the last entry of the recovered log that is known to be committed.
+///
+/// R11: the recorded commit index may be lower than the applied index, or higher than the last
+/// entry of a truncated log. If this member is the only voter, its durable log is a quorum. All
+/// entries are then committed, up to a configuration change, which may add other voters.
+pub(super) fn proven_commit(start: &ConsensusInit) -> Index {
+    let ConsensusInit { metadata, entries, .. } = start;
+    let last = entries.last().map_or(metadata.index, |entry| entry.index);
+    let is_sole_voter =
+        metadata.conf.voters == [start.id] && metadata.conf.voters_outgoing.is_empty();
+    let commit = if is_sole_voter {
+        let change = entries.iter().find(|entry| entry.kind == EntryKind::ConfChange);
+        change.map_or(last, |entry| entry.index)
+    } else {
+        start.applied
+    };
+    start.hard_state.commit.max(commit).clamp(metadata.index, last)
+}
+
+pub(super) fn raft_config(start: &ConsensusInit) -> raft::Config {
+    raft::Config {
+        id: start.id.get(),
+        election_tick: start.election_ticks,
+        heartbeat_tick: start.heartbeat_ticks,
+        min_election_tick: start.election_ticks,
+        max_election_tick: start.election_ticks * 2,
+        applied: start.applied.get(),
+        max_size_per_msg: start.max_append_bytes,
+        max_inflight_msgs: start.max_inflight,
+        // Both settings are needed: pre-votes alone do not prevent elections against a healthy
+        // leader.
+        check_quorum: true,
+        pre_vote: true,
+        // R5: lease-based reads of the `raft` crate can be stale even with perfect clocks.
+        read_only_option: ReadOnlyOption::Safe,
+        // Followers learn the commit index at once, so their watchers see events early.
+        skip_bcast_commit: false,
+        // Merged appends can exceed the size limit. Proposals are batched anyway.
+        batch_append: false,
+        priority: 0,
+        max_uncommitted_size: start.max_uncommitted_bytes,
+        max_committed_size_per_ready: start.max_apply_bytes,
+    }
+}

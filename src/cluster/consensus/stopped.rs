@@ -1,0 +1,53 @@
+//! What consensus concludes from the log of a stopped member.
+
+use bytes::Bytes;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType};
+
+use super::start::proven_commit;
+use super::{Consensus, ConsensusInit, conf};
+use crate::base::entry::{ConfState, ConfStep, Entry, HardState, SnapshotMetadata};
+use crate::base::ids::{Index, NodeId, Term};
+
+/// Returns the configuration after the change in `data`. An invalid change has no effect.
+pub fn conf_after(id: NodeId, conf: &ConfState, data: Bytes) -> ConfState {
+    let metadata =
+        SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf: conf.clone() };
+    Consensus::new(init(id, metadata, Vec::new()))
+        .map_or_else(|_| conf.clone(), |mut consensus| consensus.apply_conf_change(data))
+}
+
+/// Returns the last of `entries`, which follow `committed`, that the member `id` alone commits.
+pub fn own_commit(id: NodeId, committed: SnapshotMetadata, entries: Vec<Entry>) -> Index {
+    proven_commit(&init(id, committed, entries))
+}
+
+/// Returns the steps of a change, or `None` if it is malformed.
+pub fn conf_steps(data: Bytes) -> Option<Vec<ConfStep>> {
+    let convert = |step: &ConfChangeSingle| {
+        let id = NodeId::new(step.node_id);
+        match step.get_change_type() {
+            ConfChangeType::AddNode => ConfStep::Voter(id),
+            ConfChangeType::AddLearnerNode => ConfStep::Learner(id),
+            ConfChangeType::RemoveNode => ConfStep::Remove(id),
+        }
+    };
+    Some(conf::decode_change(data).ok()?.changes.iter().map(convert).collect())
+}
+
+/// Returns a start state. Its settings only need to be valid, because it never runs.
+fn init(id: NodeId, metadata: SnapshotMetadata, entries: Vec<Entry>) -> ConsensusInit {
+    ConsensusInit {
+        id,
+        seed: 0,
+        election_ticks: 2,
+        heartbeat_ticks: 1,
+        max_append_bytes: 1,
+        max_inflight: 1,
+        max_uncommitted_bytes: 1,
+        max_apply_bytes: 1,
+        hard_state: HardState::after(&metadata),
+        applied: metadata.index,
+        metadata,
+        entries,
+    }
+}

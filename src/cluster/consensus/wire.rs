@@ -1,0 +1,255 @@
+//! Messages of the consensus protocol, and their encoding.
+//!
+//! A message begins with its kind (one byte) and its term. The table below defines the other fields
+//! of each kind. The envelope around a message contains the sender, the receiver and the format
+//! version, so the message does not repeat them. Entry indexes are not encoded but counted from the
+//! index of the append, so entries cannot have gaps.
+//!
+//! Members send only these kinds to each other. Snapshots, proposals and read requests have their
+//! own envelopes, and only the leader can transfer its leadership. `check.rs` validates the values
+//! of a decoded message.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use raft::eraftpb::{self, EntryType, MessageType};
+
+use super::log;
+use crate::base::codec::{
+    ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed, encode_items,
+};
+use crate::base::entry::SnapshotMetadata;
+use crate::base::ids::Term;
+use crate::transport::Lane;
+
+/// The length of a heartbeat context that identifies a read round. All other contexts are empty.
+pub(super) const CONTEXT_BYTES: usize = 32;
+
+/// A message of the consensus protocol. Opaque outside of this module.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Message(pub(super) eraftpb::Message);
+
+/// Defines the encoding of each message kind: its number, and its fields in order.
+macro_rules! message_kinds {
+    ($($code:literal $kind:ident: $($field:ident)*;)*) => {
+        const KINDS: &[(u8, MessageType)] = &[$(($code, MessageType::$kind)),*];
+
+        fn put_fields(m: &eraftpb::Message, out: &mut impl ByteWriter) {
+            match m.msg_type {
+                $(MessageType::$kind => { $(m.$field.encode_to(out);)* })*
+                _ => {}
+            }
+        }
+
+        fn read_fields(m: &mut eraftpb::Message, reader: &mut ByteReader) -> Result<(), Malformed> {
+            match m.msg_type {
+                $(MessageType::$kind => {
+                    $(m.$field = Encode::decode_from(reader, stringify!($field))?;)*
+                })*
+                _ => {}
+            }
+            Ok(())
+        }
+    };
+}
+
+message_kinds! {
+    // The entries follow.
+    1 MsgAppend: index log_term commit;
+    2 MsgAppendResponse: index log_term commit reject_hint reject;
+    // The context identifies a read round, or is empty.
+    3 MsgHeartbeat: commit context;
+    4 MsgHeartbeatResponse: commit context;
+    // The context marks an election that the leader has requested.
+    5 MsgRequestVote: index log_term commit commit_term context;
+    6 MsgRequestVoteResponse: commit commit_term reject;
+    7 MsgRequestPreVote: index log_term commit commit_term context;
+    8 MsgRequestPreVoteResponse: commit commit_term reject;
+    9 MsgTimeoutNow: ;
+}
+
+/// Returns whether members send messages of this kind to each other, encoded or as a snapshot.
+pub(super) fn is_sent_between_members(kind: MessageType) -> bool {
+    kind == MessageType::MsgSnapshot || KINDS.iter().any(|(_, known)| *known == kind)
+}
+
+/// The term, the kind and the data of an entry.
+impl Encode for eraftpb::Entry {
+    const MIN_BYTES: usize = 13;
+
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.term.encode_to(out);
+        (self.entry_type != EntryType::EntryNormal).encode_to(out);
+        self.data.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let term = u64::decode_from(reader, what)?;
+        let is_conf_change = bool::decode_from(reader, what)?;
+        let entry_type =
+            if is_conf_change { EntryType::EntryConfChangeV2 } else { EntryType::EntryNormal };
+        Ok(Self { term, entry_type, data: Bytes::decode_from(reader, what)?, ..Self::default() })
+    }
+}
+
+impl Encode for Message {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.encode(out.buffer());
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        Self::decode(reader.take(reader.remaining(), what)?)
+    }
+}
+
+impl Message {
+    /// Returns the message with which the leader of `term` installs a snapshot.
+    ///
+    /// Pass it to consensus only after the snapshot is verified and ready to be installed.
+    pub fn snapshot(term: Term, metadata: &SnapshotMetadata) -> Self {
+        let msg_type = MessageType::MsgSnapshot;
+        let term = term.get();
+        let mut message = eraftpb::Message { msg_type, term, ..Default::default() };
+        message.set_snapshot(log::snapshot_to_raft(metadata));
+        Self(message)
+    }
+
+    /// Returns the lane on which the transport must send this message.
+    ///
+    /// Small messages are urgent, because their delay can cause an election or slow down reads.
+    pub fn lane(&self) -> Lane {
+        match self.0.msg_type {
+            MessageType::MsgAppend | MessageType::MsgAppendResponse => Lane::Bulk,
+            _ => Lane::Urgent,
+        }
+    }
+
+    /// Returns whether this is an append.
+    pub fn is_append(&self) -> bool {
+        self.0.msg_type == MessageType::MsgAppend
+    }
+
+    /// Returns whether an append begins with an entry that a quorum already has.
+    pub fn has_committed_entries(&self) -> bool {
+        self.first_index().is_some_and(|index| index <= self.0.commit)
+    }
+
+    /// Returns the index of the first entry of an append.
+    pub fn first_index(&self) -> Option<u64> {
+        self.0.entries.first().map(|entry| entry.index)
+    }
+
+    /// Turns an append into an empty one, whose response tells the leader where the log ends.
+    pub fn remove_entries(&mut self) {
+        self.0.take_entries();
+    }
+
+    /// Returns whether messages with this first byte are rare in normal operation.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn is_rare_kind(first: u8) -> bool {
+        KINDS.iter().skip(4).any(|(code, _)| *code == first)
+    }
+
+    /// Returns whether this message rejects a pre-vote.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn is_pre_vote_rejection(&self) -> bool {
+        self.0.msg_type == MessageType::MsgRequestPreVoteResponse && self.0.reject
+    }
+
+    /// Returns whether this message transfers leadership to its receiver.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn is_leadership_transfer(&self) -> bool {
+        self.0.msg_type == MessageType::MsgTimeoutNow
+    }
+
+    /// Returns the index of the log entry that precedes the entries of an append.
+    pub fn log_position(&self) -> u64 {
+        self.0.index
+    }
+
+    /// Returns the approximate encoded size, to reserve a buffer.
+    pub fn size_hint(&self) -> usize {
+        let entry_bytes = |entry: &eraftpb::Entry| entry.data.len() + eraftpb::Entry::MIN_BYTES;
+        64 + self.0.context.len() + self.0.entries.iter().map(entry_bytes).sum::<usize>()
+    }
+
+    /// Appends the encoded message. Writes nothing for a kind that is never sent in this form.
+    pub fn encode(&self, out: &mut BytesMut) {
+        let m = &self.0;
+        let Some((code, _)) = KINDS.iter().find(|(_, kind)| *kind == m.msg_type) else { return };
+        out.put_u8(*code);
+        let out = &mut FixedWidthWriter(out);
+        m.term.encode_to(out);
+        put_fields(m, out);
+        if self.is_append() {
+            encode_items(m.entries.iter(), out);
+        }
+    }
+
+    /// Decodes a message. [`Consensus::step`](super::Consensus::step) sets its sender and receiver.
+    pub fn decode(bytes: Bytes) -> Result<Self, Malformed> {
+        let mut reader = ByteReader::fixed_width(bytes);
+        let code = reader.u8("message kind")?;
+        let kind = KINDS.iter().find(|(known, _)| *known == code);
+        let (_, msg_type) = kind.ok_or(Malformed { what: "message kind" })?;
+        let term = reader.u64("term")?;
+        let mut m = eraftpb::Message { msg_type: *msg_type, term, ..Default::default() };
+        read_fields(&mut m, &mut reader)?;
+        if m.msg_type == MessageType::MsgAppend {
+            let mut entries = Vec::<eraftpb::Entry>::decode_from(&mut reader, "entries")?;
+            let mut previous = m.index;
+            for entry in &mut entries {
+                // `check.rs` rejects an index that is this high.
+                previous = previous.saturating_add(1);
+                entry.index = previous;
+            }
+            m.set_entries(entries.into());
+        }
+        reader.expect_end("message")?;
+        Ok(Self(m))
+    }
+}
+
+/// The text form, for traces and test scripts.
+#[cfg(any(test, feature = "internals"))]
+impl std::fmt::Display for Message {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let m = &self.0;
+        let round =
+            read_round_number(&m.context).map_or_else(String::new, |n| format!(", read round {n}"));
+        match m.msg_type {
+            MessageType::MsgAppend => {
+                write!(f, "append after {}/{}", m.index, m.log_term)?;
+                if let (Some(first), Some(last)) = (m.entries.first(), m.entries.last()) {
+                    write!(f, ": {}..={}", first.index, last.index)?;
+                }
+                write!(f, ", commit {}", m.commit)
+            }
+            MessageType::MsgAppendResponse if m.reject => {
+                write!(f, "append rejected at {}, hint {}", m.index, m.reject_hint)
+            }
+            // A response without an index only tells an old leader about the higher term.
+            MessageType::MsgAppendResponse if m.index == 0 => f.write_str("higher term"),
+            MessageType::MsgAppendResponse => write!(f, "durable up to {}", m.index),
+            MessageType::MsgRequestPreVote => {
+                write!(f, "pre-vote request, log ends at {}/{}", m.index, m.log_term)
+            }
+            MessageType::MsgRequestVote => {
+                write!(f, "vote request, log ends at {}/{}", m.index, m.log_term)
+            }
+            MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse => {
+                f.write_str(if m.reject { "vote rejected" } else { "vote granted" })
+            }
+            MessageType::MsgHeartbeat => write!(f, "heartbeat, commit {}{round}", m.commit),
+            MessageType::MsgHeartbeatResponse => write!(f, "heartbeat response{round}"),
+            MessageType::MsgTimeoutNow => f.write_str("campaign request"),
+            other => write!(f, "{other:?}"),
+        }?;
+        write!(f, " (term {})", m.term)
+    }
+}
+
+#[cfg(any(test, feature = "internals"))]
+/// Returns the number of the read round in a context: its last 8 bytes (`read_rounds.rs`).
+fn read_round_number(context: &[u8]) -> Option<u64> {
+    let number = context.get(CONTEXT_BYTES - 8..CONTEXT_BYTES)?;
+    Some(u64::from_le_bytes(number.try_into().ok()?))
+}

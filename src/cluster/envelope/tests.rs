@@ -1,0 +1,199 @@
+use super::*;
+use crate::base::entry::{ConfState, SnapshotMetadata};
+use crate::base::format::Format;
+use crate::base::format::FormatRange;
+use crate::base::ids::{BootId, Revision};
+use crate::base::members::{ClusterView, ViewMember};
+use crate::cluster::members::{HelloReply, Verdict};
+use crate::mvcc::tests::fixtures::{assert_fixture, decoded};
+
+const FROM: NodeId = NodeId::new(7);
+
+fn address(cluster: u64, node: u64) -> EnvelopeAddress {
+    let incarnation = Incarnation::new(node + 100);
+    let cluster = ClusterId::new(cluster);
+    let node = NodeId::new(node);
+    EnvelopeAddress {
+        format: Format::FIRST,
+        cluster,
+        node,
+        incarnation,
+        max_message_bytes: 1 << 20,
+    }
+}
+
+fn to() -> EnvelopeAddress {
+    address(1, 8)
+}
+
+fn sealed(body: &EnvelopeBody) -> Bytes {
+    body.seal(&address(1, 7), to().node, to().incarnation)
+}
+
+fn bodies() -> Vec<EnvelopeBody> {
+    let writes = vec![Bytes::from_static(b"one"), Bytes::new()];
+    let bytes = Bytes::from_static(b"a piece");
+    let acks = [TransferStage::Receiving, TransferStage::Done, TransferStage::Rejected]
+        .map(|stage| EnvelopeBody::ChunkAck { transfer: 3, stored_bytes: 4, stage });
+    let conf = ConfState { voters: vec![NodeId::new(7), NodeId::new(8)], ..ConfState::default() };
+    let metadata = SnapshotMetadata { index: Index::new(9), term: Term::new(2), conf };
+    let file = SnapshotFile { format: Format::FIRST, metadata, file_bytes: 100, hash: 4 };
+    let others = [
+        EnvelopeBody::SnapshotOffer { transfer: 1, term: Term::new(3), file },
+        EnvelopeBody::Forward(writes),
+        EnvelopeBody::ReadIndex { request: 5 },
+        EnvelopeBody::ReadIndexResponse { request: 5, index: Index::new(6) },
+        EnvelopeBody::Chunk { transfer: 1, offset: 2, bytes },
+        EnvelopeBody::DiskFull { allows_cleanup: true },
+        EnvelopeBody::Crash(CrashReport {
+            member: NodeId::new(3),
+            boot: BootId::new(4),
+            last_entry: Some((Term::new(2), Index::new(9))),
+        }),
+        EnvelopeBody::Hash {
+            report: HashReport { index: Index::new(9), term: Term::new(2), hash: 5 },
+            wants_reply: true,
+        },
+    ];
+    others.into_iter().chain(acks).chain(bodies_with_parts()).chain(hellos()).collect()
+}
+
+fn bodies_with_parts() -> [EnvelopeBody; 4] {
+    let positions = [(2, 0), (3, 0), (5, 0), (5, 1), (9, 2)];
+    let positions = positions.into_iter().map(|(main, sub)| (Revision::new(main), sub)).collect();
+    let bytes = Bytes::from_static(b"end");
+    let piece =
+        MessagePiece { kind: 2, total_bytes: 1027, piece_bytes: 1024, hash: 5, number: 1, bytes };
+    [
+        EnvelopeBody::FetchRecords { request: 5, positions },
+        EnvelopeBody::Records { request: 5, records: Bytes::from_static(b"records") },
+        EnvelopeBody::Piece(piece),
+        EnvelopeBody::Progress(progress_report()),
+    ]
+}
+
+/// Returns a report of seven members, each with another reason why it is not promoted.
+fn progress_report() -> ProgressReport {
+    let members = (1..=7_u8).flat_map(|number| [number, 20, 21, 1, 22, 1, 23, 1, number, 24, 1]);
+    decoded(std::iter::once(7).chain(members).chain([25]).collect())
+}
+
+/// Returns a hello with each verdict. Each flag is set in another one.
+fn hellos() -> Vec<EnvelopeBody> {
+    let member = ViewMember {
+        id: NodeId::new(7),
+        name: "a".into(),
+        address: "a:1".into(),
+        incarnation: Some(Incarnation::new(107)),
+        is_voter: true,
+        has_predecessor: false,
+    };
+    let view = ClusterView { version: Index::new(2), secrets: vec![3], members: vec![member] };
+    let verdicts = [
+        Verdict::Unknown,
+        Verdict::Welcome { acknowledged: (Index::new(9), Term::new(2)), is_from_leader: true },
+        Verdict::Outdated,
+        Verdict::Removed { may_return: true },
+    ];
+    let hello = |(number, verdict): (usize, Verdict)| Hello {
+        name: "a".into(),
+        address: "a:2".into(),
+        claims_address: number == 0,
+        boot: BootId::new(0x4_0000_0005),
+        round: 6,
+        has_state: number == 1,
+        format: Format::FIRST.next(),
+        formats: FormatRange::new(Format::FIRST, Format::new(3).unwrap()).unwrap(),
+        wants_reply: number == 2,
+        view: view.clone(),
+        reply: Some(HelloReply { boot: BootId::new(10), round: 11, verdict }),
+    };
+    verdicts.into_iter().enumerate().map(hello).map(Box::new).map(EnvelopeBody::Hello).collect()
+}
+
+/// The tests of consensus have the fixture of its messages.
+#[test]
+fn envelopes_of_all_kinds_match_their_fixture() {
+    let bodies = bodies();
+    for kind in (0..=u8::MAX).filter(|kind| *kind != KIND_RAFT) {
+        let error = EnvelopeBody::decode(kind, Bytes::new()).err();
+        let is_unknown = error == Some(Malformed { what: "envelope kind" });
+        assert!(is_unknown || bodies.iter().any(|it| it.kind() == kind), "no sample of {kind}");
+    }
+    assert_fixture("envelopes", bodies.iter().map(sealed));
+    // The report is decoded from bytes, so only its text shows which field has which value.
+    let report = format!("{:?}", progress_report());
+    let reasons = [
+        "NotStarted",
+        "Manual",
+        "Unreachable",
+        "CatchingUp",
+        "Stabilizing",
+        "NotNeeded",
+        "NeverVotes",
+    ];
+    let fields = |it| format!("lag: Some(22), silence: Some(23), promotion_delay: Some({it})");
+    assert!(reasons.map(|it| report.find(&fields(it)).unwrap()).is_sorted(), "{report}");
+}
+
+#[test]
+fn a_sealed_envelope_opens_unchanged() {
+    for body in bodies() {
+        let mut opened = Envelope::open(&to(), FROM, sealed(&body)).unwrap();
+        assert_eq!(opened.from, FROM);
+        assert_eq!(opened.from_incarnation, Incarnation::new(107));
+        assert_eq!(opened.to_incarnation, to().incarnation);
+        assert_eq!(opened.max_message_bytes, 1 << 20);
+        assert_eq!(format!("{:?}", opened.take_body().unwrap()), format!("{body:?}"));
+    }
+}
+
+/// MEM-4: an envelope for another cluster or receiver, or from another sender, is rejected.
+#[test]
+fn an_envelope_for_another_node_is_rejected() {
+    let bytes = sealed(&EnvelopeBody::ReadIndex { request: 5 });
+    let open = |to, from| Envelope::open(&to, NodeId::new(from), bytes.clone());
+    assert!(open(address(1, 8), 7).is_ok());
+    let foreign = open(address(2, 8), 7).unwrap_err();
+    assert!(foreign.is_foreign(), "{foreign}");
+    assert_eq!(foreign.to_string(), "envelope rejected: it is from cluster 1, this node is in 2");
+    let rejected = [(address(1, 9), 7, "another receiver"), (address(1, 8), 9, "another sender")];
+    for (to, from, what) in rejected {
+        let error = open(to, from).unwrap_err();
+        assert!(error.is_invalid(), "{what}: {error}");
+    }
+    let own = EnvelopeBody::ReadIndex { request: 5 }.seal(&to(), to().node, to().incarnation);
+    assert!(Envelope::open(&to(), to().node, own).unwrap_err().is_invalid(), "from this node");
+}
+
+#[test]
+fn a_truncated_or_damaged_envelope_is_rejected() {
+    for body in bodies() {
+        let bytes = sealed(&body);
+        for len in 0..bytes.len() {
+            let error = Envelope::open(&to(), FROM, bytes.slice(..len)).unwrap_err();
+            assert!(error.is_corrupt() || error.is_invalid(), "{len} bytes of {body:?}: {error}");
+        }
+        for bit in 0..bytes.len() * 8 {
+            let mut changed = BytesMut::from(&*bytes);
+            changed[bit / 8] ^= 1 << (bit % 8);
+            let error = Envelope::open(&to(), FROM, changed.freeze()).unwrap_err();
+            let newer = error.is_unsupported_format() && bit < 8;
+            assert!(error.is_corrupt() || newer, "bit {bit} of {body:?}: {error}");
+        }
+    }
+}
+
+/// A valid header may precede an invalid body, from a faulty member or an attacker.
+#[test]
+fn an_invalid_body_is_rejected() {
+    for kind in 0..=u8::MAX {
+        for body in [b"".as_slice(), &[0xff; 7], &[0xff; 64]] {
+            let opened = Envelope::open(&to(), FROM, sealed(&bodies()[0])).unwrap();
+            let mut envelope = opened.with_body(kind, Bytes::from(body));
+            let is_valid = kind == EnvelopeBody::DiskFull { allows_cleanup: true }.kind()
+                && matches!(body[..], [0 | 1]);
+            assert_eq!(envelope.take_body().is_ok(), is_valid, "kind {kind}: {body:?}");
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! A node continues as a new member, with a new data directory: as a founder, or after a leader has
+//! accepted it.
+//!
+//! Nothing is written before. So a node that finds no cluster leaves its directory as it is, and
+//! old files are set aside only after a committed entry has given the node a new id. The handles of
+//! the application stay valid, and requests that were never sent continue.
+//!
+//! No result of the former member's I/O reaches the new one. The creation starts after the last log
+//! write is durable, and the snapshot thread reports all earlier jobs before the creation.
+
+use super::Stage;
+use super::healing::{Healing, SearchCause, UnusedDirectory};
+use super::search::Search;
+use crate::base::entry::HardState;
+use crate::base::ids::ClusterId;
+use crate::base::members::ClusterView;
+use crate::base::time::Instant;
+use crate::cluster::envelope::EnvelopeAddress;
+use crate::cluster::io::{Output, RequestId, Response};
+use crate::cluster::members::{CreatedMember, FoundRequest, MemberPlan, OldFiles, SecretSeed};
+use crate::cluster::replication::{Context, MemberIdentity, Peers, ServingState};
+use crate::cluster::replication::{Replica, StoredLog};
+use crate::error::{Error, Result};
+use crate::state_machine::Genesis;
+
+/// The member that a node becomes.
+#[derive(Debug)]
+pub(super) struct NewMember {
+    plan: MemberPlan,
+    view: ClusterView,
+    /// The call of `found`.
+    request_id: Option<RequestId>,
+}
+
+impl NewMember {
+    pub(super) fn founder(cx: &Context, search: &Search, request: Option<FoundRequest>) -> Self {
+        let plan =
+            MemberPlan::founder(&cx.settings, cx.own_address(), search.seed, search.generation);
+        let (request_id, backup) = request.map(|it| (it.request_id, it.backup)).unzip();
+        let plan = MemberPlan { backup: backup.flatten(), ..plan };
+        Self { plan, view: ClusterView::default(), request_id }
+    }
+
+    /// Returns the member that a view of `cluster` has bound to the next directory, if any.
+    pub(super) fn joiner(
+        cx: &Context,
+        search: &Search,
+        cluster: ClusterId,
+        view: ClusterView,
+    ) -> Option<Self> {
+        let next = search.next_identity();
+        let own = view.members.iter().find(|it| it.incarnation == Some(next.incarnation))?;
+        let format = cx.settings.formats.oldest();
+        let plan = MemberPlan {
+            identity: MemberIdentity { node: own.id, ..next },
+            genesis: Genesis { format, cluster, ..Genesis::default() },
+            backup: None,
+            old_files: OldFiles::None,
+        };
+        Some(Self { plan, view, request_id: None })
+    }
+}
+
+/// A creation that waits for the log or for the disk.
+#[derive(Debug)]
+pub(super) struct Creation {
+    member: NewMember,
+    directory: UnusedDirectory,
+    /// When to ask the disk. `None` while an attempt runs.
+    due_at: Option<Instant>,
+    /// Why the last attempt has failed.
+    pub failure: Option<String>,
+}
+
+impl Creation {
+    pub(super) fn new(member: NewMember, directory: UnusedDirectory) -> Self {
+        Self { member, directory, due_at: Some(Instant::default()), failure: None }
+    }
+
+    /// Lets the disk create the directory, once the old log has no pending write.
+    pub(super) fn advance(&mut self, node: &mut ServingState) {
+        if node.unsynced.is_none() && self.due_at.take_if(|at| *at <= node.cx.now).is_some() {
+            let old_files = self.directory.old_files;
+            let plan = MemberPlan { old_files, ..self.member.plan.clone() };
+            node.cx.push(Output::CreateMember(Box::new(plan)));
+        }
+    }
+
+    pub(super) fn on_no_room(&mut self, cx: &Context, reason: String) {
+        self.due_at = Some(cx.now.after(cx.settings.election));
+        self.failure = Some(reason);
+    }
+
+    /// Fails the call of `found`, and returns to the search. Without a call, the node halts.
+    pub(super) fn fail(self, cx: &mut Context, error: Error) -> Result<Stage> {
+        let Some(request_id) = self.member.request_id else { return Err(error) };
+        cx.respond(request_id, Response::Failed(error));
+        Ok(Stage::Searching(self.directory))
+    }
+
+    /// Gives the node its new identity, and builds the replica.
+    pub(super) fn finish(
+        self,
+        node: &mut ServingState,
+        healing: &mut Healing,
+        seed: SecretSeed,
+        CreatedMember { machine, snapshot }: CreatedMember,
+    ) -> Result<Stage> {
+        let MemberPlan { identity, ref genesis, .. } = self.member.plan;
+        let incarnation = identity.incarnation;
+        let mut address = node.cx.peers.address;
+        // Until the snapshot arrives, readers keep the old state of the same cluster.
+        if genesis.cluster != address.cluster {
+            node.change_cluster(machine)?;
+            address.cluster = genesis.cluster;
+            address.format = genesis.format;
+        }
+        let address = EnvelopeAddress { node: identity.node, incarnation, ..address };
+        let peers = Peers::of_new_member(address, self.member.view.clone());
+        node.cx = node.cx.for_new_member(identity, peers);
+        let metadata = snapshot.as_ref().map(|file| file.metadata.clone()).unwrap_or_default();
+        let hard_state = HardState::after(&metadata);
+        let log = StoredLog { hard_state, metadata, snapshot, ..StoredLog::default() };
+        let mut replica = Replica::new(node, log, seed)?;
+        for (owner, response) in node.writes.restamp(&node.cx) {
+            node.complete_write(owner, response, node.cx.now);
+        }
+        // This boot has created the directory, so it is no copy.
+        replica.admission.admit(&mut replica.consensus);
+        self.report(&node.cx, healing);
+        self.member.request_id.into_iter().for_each(|it| node.cx.respond(it, Response::Done));
+        Ok(Stage::Member(replica))
+    }
+
+    /// Logs the new member, and counts it as a healing if it takes the place of its predecessor.
+    fn report(&self, cx: &Context, healing: &mut Healing) {
+        let NewMember { plan, view, .. } = &self.member;
+        let UnusedDirectory { cause, old_files } = &self.directory;
+        let id = plan.identity.node;
+        let is_founder = !plan.genesis.members.is_empty();
+        let replaces = view.get(id).is_some_and(|own| own.has_predecessor);
+        let reason = (replaces || *cause != SearchCause::Empty).then(|| cause.to_string());
+        healing.count += u64::from(reason.is_some());
+        if matches!(old_files, OldFiles::SetAside { is_fault: true, .. }) {
+            healing.healed_at = Some(cx.now);
+        }
+        let set_aside = match old_files {
+            OldFiles::SetAside { cluster, .. } => format!("*.aside-{cluster}"),
+            _ => "nothing".to_owned(),
+        };
+        cx.report(move |cluster, member| match reason {
+            Some(reason) => tracing::warn!(
+                %cluster, member, %id, reason, set_aside, "healed: continues as a new member"
+            ),
+            None if is_founder => tracing::info!(%cluster, member, %id, "founded a cluster"),
+            None => tracing::info!(%cluster, member, %id, "joined a cluster"),
+        });
+    }
+}

@@ -1,0 +1,176 @@
+//! What becomes of a node that cannot use its data.
+//!
+//! Such a node *heals*: it searches like an empty one, and continues as a new member. It halts
+//! instead if a fault recurs, or if its data may be the only copy of some writes.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::Stage;
+use crate::base::ids::ClusterId;
+use crate::base::members::MemberState;
+use crate::base::time::Instant;
+use crate::cluster::io::Output;
+use crate::cluster::members::{OldFiles, ReplicaEnd};
+use crate::cluster::replication::{Context, ServingState};
+use crate::error::{Error, ErrorKind};
+
+/// How long a node must run after it has healed from a fault before it may do so again.
+const HEALING_PAUSE: Duration = Duration::from_secs(3_600);
+
+/// What a node has found in its data directory.
+#[derive(Debug, Default)]
+pub struct DirectoryState {
+    /// Why the node must search. `None` if it can use its data.
+    pub cause: Option<SearchCause>,
+    /// Whether the node has healed from a fault, and has not run for an hour since then.
+    pub has_healed: bool,
+    /// The number of damaged snapshots.
+    pub damages: u64,
+}
+
+/// The reason why a node needs a new id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SearchCause {
+    Empty,
+    /// Contains the error of the storage.
+    Damaged(String),
+    Outdated,
+    Diverged,
+    Removed,
+    /// The node has founded or joined a cluster that gives way to another one.
+    Unopened,
+}
+
+impl fmt::Display for SearchCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Empty => f.write_str("its data directory is empty"),
+            Self::Damaged(error) => write!(f, "its data directory is damaged ({error})"),
+            Self::Outdated => f.write_str("its data directory is an old copy"),
+            Self::Diverged => f.write_str("its state differs from that of a majority"),
+            Self::Removed => f.write_str("its member was removed while it was away"),
+            Self::Unopened => f.write_str("its own cluster has never opened"),
+        }
+    }
+}
+
+impl SearchCause {
+    /// Returns the kind of the error if the cause is a fault, and the node may not heal.
+    fn fault(&self) -> Option<ErrorKind> {
+        match self {
+            Self::Damaged(_) | Self::Diverged => Some(ErrorKind::Corrupt),
+            Self::Outdated => Some(ErrorKind::DataLost),
+            Self::Empty | Self::Removed | Self::Unopened => None,
+        }
+    }
+}
+
+/// The data directory of a node that is no member.
+#[derive(Clone, Debug)]
+pub(super) struct UnusedDirectory {
+    pub cause: SearchCause,
+    /// What happens to its files when the node becomes a member.
+    pub old_files: OldFiles,
+}
+
+impl UnusedDirectory {
+    /// Describes the directory of a node that leaves `stage`, with the data of `cluster`.
+    pub(super) fn new(cause: SearchCause, stage: &Stage, cluster: ClusterId) -> Self {
+        let is_fault = cause.fault().is_some();
+        let old_files = match stage {
+            _ if is_fault || stage.has_state() => OldFiles::SetAside { cluster, is_fault },
+            Stage::Member(_) => OldFiles::Discard,
+            _ => OldFiles::None,
+        };
+        Self { cause, old_files }
+    }
+}
+
+/// The healings of this node. See the module documentation.
+#[derive(Debug, Default)]
+pub(super) struct Healing {
+    /// Since when the node has run after it has healed from a fault.
+    pub healed_at: Option<Instant>,
+    /// How often the node has healed in this boot.
+    pub count: u64,
+    /// Whether the disk has yet to record that the directory is an old copy, or has diverged.
+    pub is_marking: bool,
+}
+
+impl Healing {
+    /// Returns why the node searches after the end of its replica, or the error that halts it.
+    ///
+    /// The disk records an old copy and a wrong state, because a restart must not hide them.
+    pub(super) fn on_replica_ended(
+        &mut self,
+        node: &mut ServingState,
+        end: ReplicaEnd,
+    ) -> Result<SearchCause, Error> {
+        let id = node.cx.identity.node;
+        let (cause, mark) = match end {
+            ReplicaEnd::Unsupported(error) => return Err(error),
+            ReplicaEnd::Damaged(reason) => return Ok(SearchCause::Damaged(reason)),
+            ReplicaEnd::Diverged => (SearchCause::Diverged, Output::MarkDiverged(id)),
+            ReplicaEnd::Outdated => (SearchCause::Outdated, Output::MarkOutdated(id)),
+            // The only voter cannot be removed, so this is a copy, and may have accepted writes.
+            ReplicaEnd::Removed { may_return: true } if is_only_voter(node) => {
+                (SearchCause::Outdated, Output::MarkOutdated(id))
+            }
+            ReplicaEnd::Removed { may_return: true } if !node.cx.is_closing => {
+                return Ok(SearchCause::Removed);
+            }
+            ReplicaEnd::Removed { .. } => {
+                let text =
+                    format!("member {id} was removed from the cluster: delete its data directory");
+                return Err(Error::new(ErrorKind::Removed, text));
+            }
+        };
+        // The recorded address may be that of a copy, so the node claims its own again.
+        node.cx.is_announced = false;
+        self.is_marking = true;
+        node.cx.push(mark);
+        Ok(cause)
+    }
+
+    /// Returns the stage of a node that cannot use its directory. It halts if a person must decide.
+    pub(super) fn next_stage(&self, node: &ServingState, directory: UnusedDirectory) -> Stage {
+        let cause = &directory.cause;
+        if *cause == SearchCause::Diverged {
+            node.watch_hub.set_diverged(true);
+        }
+        let objection = match self.healed_at {
+            _ if is_only_voter(node) => Some(
+                "as the only voter, it may have accepted writes that no other member has: move the \
+                 directory away, and keep it",
+            ),
+            Some(_) => Some(
+                "it has already healed within the last hour: find the cause, then move its files \
+                 away",
+            ),
+            None => None,
+        };
+        if let Some((objection, kind)) = objection.zip(cause.fault()) {
+            let text = format!("this node does not heal: {cause}, and {objection}");
+            return Stage::Halted(MemberState::DataLost, Error::new(kind, text));
+        }
+        if *cause != SearchCause::Empty {
+            let reason = cause.to_string();
+            node.cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, reason, "this node cannot use its data: healing");
+            });
+        }
+        Stage::Searching(directory)
+    }
+
+    /// Lets an admitted node heal again after it has run for an hour.
+    pub(super) fn forget_if_old(&mut self, cx: &mut Context) {
+        if self.healed_at.take_if(|at| cx.now.since(*at) >= HEALING_PAUSE).is_some() {
+            cx.push(Output::ForgetHealing);
+        }
+    }
+}
+
+fn is_only_voter(node: &ServingState) -> bool {
+    node.machine.conf().voters == [node.cx.identity.node]
+}

@@ -1,0 +1,484 @@
+//! The core of a node: its life from the search for a cluster to its halt, without I/O.
+//!
+//! A [`Core`] starts no thread and reads no clock. The event loop (`src/node/driver`), or a
+//! simulator in tests, calls `handle` for each queued [`Input`], and then `poll` for the
+//! [`Output`]s. A hundred queued writes become one proposal, one append to each follower and one
+//! sync (group commit). An error from either call means that the node must halt.
+//!
+//! The core is in one [`Stage`]; `docs/reference/life-of-a-member.md` has the diagram. It owns the
+//! [`ServingState`] in all stages, and a [`Replica`] while it is a member.
+//!
+//! | file | content |
+//! |---|---|
+//! | `search.rs` | this node asks its seeds and silent members |
+//! | `view.rs` | it chooses a cluster from their answers |
+//! | `joining.rs` | a member answers, and the leader gives a searching node an id |
+//! | `founding.rs` | this node begins a new cluster |
+//! | `creation.rs` | it becomes a new member, with a new data directory |
+//! | `healing.rs` | it searches or halts after its replica has ended |
+//! | `obstacle.rs` | why it is not ready, in words |
+
+mod creation;
+mod founding;
+mod healing;
+mod joining;
+mod obstacle;
+mod search;
+mod stage;
+mod status;
+mod timekeeper;
+mod view;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::healing::Healing;
+pub use self::healing::{DirectoryState, SearchCause};
+use self::obstacle::{ObstacleLog, obstacle};
+use self::search::{Search, SearchHandler};
+use self::stage::{Stage, StageHandler};
+pub use self::status::CoreStatus;
+use self::timekeeper::Timekeeper;
+use self::view::LifecycleView;
+use crate::base::entry::HardState;
+use crate::base::format::Format;
+use crate::base::ids::{ClusterId, LeaseId, NodeId, Term};
+use crate::base::members::{ClusterView, MemberList};
+use crate::base::time::Instant;
+use crate::cluster::envelope::EnvelopeAddress;
+use crate::cluster::io::{Input, Output};
+use crate::cluster::members::{HelloHandler, MemberInput, ReportedMembers, SecretSeed};
+#[cfg(any(test, feature = "internals"))]
+use crate::cluster::replication::inspect::{BoundedSize, CoreInspector, ReplicaView};
+use crate::cluster::replication::{
+    Context, DueWork, MemberIdentity, Peers, ReplicaSettings, ServingState,
+};
+use crate::cluster::replication::{GarbageCollector, Replica, StoredLog, successor};
+use crate::error::Result;
+use crate::mvcc::MvccReader;
+use crate::mvcc::watch::WatchHub;
+use crate::requests::WaitStage;
+use crate::requests::{LeaseInfo, LeaseReleases, ManagedLease};
+use crate::state_machine::lease::LeaseFilter;
+use crate::state_machine::queue::JobIndex;
+use crate::state_machine::{MachineLimits, StateMachine};
+
+/// What a node has recovered from its data directory.
+pub struct RecoveredMember {
+    /// A node without a log keeps this identity if it joins or founds a cluster.
+    pub identity: MemberIdentity,
+    pub cluster: ClusterId,
+    pub machine: StateMachine,
+    /// `None` if the directory is empty or damaged.
+    pub log: Option<StoredLog>,
+    pub directory: DirectoryState,
+    pub seed: SecretSeed,
+}
+
+/// A node as a state machine. See the module documentation.
+pub struct Core {
+    node: ServingState,
+    stage: Stage,
+    search: Search,
+    healing: Healing,
+    obstacle_log: ObstacleLog,
+    timekeeper: Timekeeper,
+}
+
+impl Core {
+    /// Creates the core of a node, and applies the entries that are known to be committed.
+    ///
+    /// Read `now` after locking the data directory. Otherwise this node could count time that a
+    /// previous process has already added to the lease clock, and leases would expire early.
+    pub fn new(
+        settings: ReplicaSettings,
+        recovered: RecoveredMember,
+        now: Instant,
+    ) -> Result<Self> {
+        let RecoveredMember { identity, cluster, mut machine, log, directory, seed } = recovered;
+        let ReplicaSettings { max_changes, max_origins, formats, max_message_bytes, .. } = settings;
+        machine.set_limits(MachineLimits { max_changes, max_origins, formats });
+        let MemberIdentity { node, incarnation, .. } = identity;
+        let format = formats.oldest();
+        let address = EnvelopeAddress { format, cluster, node, incarnation, max_message_bytes };
+        let peers = Peers::new(address, ClusterView::default());
+        let healed_at = directory.has_healed.then_some(now);
+        let mut core = Self {
+            timekeeper: Timekeeper::new(now, settings.tick, settings.election_ticks),
+            node: ServingState::new(Context::new(settings, identity, peers, now), machine),
+            stage: Stage::default(),
+            search: Search::new(seed, now),
+            healing: Healing { healed_at, ..Healing::default() },
+            obstacle_log: ObstacleLog::default(),
+        };
+        core.node.cx.counters.repairs.damages = directory.damages;
+        match log {
+            Some(log) => core.stage = Stage::Member(Replica::new(&mut core.node, log, seed)?),
+            None => core.node.on_members_changed(),
+        }
+        if let Some(cause) = directory.cause {
+            StageHandler::new(&mut core).search(cause)?;
+        } else if let Stage::Member(replica) = &mut core.stage {
+            HelloHandler::new(&mut core.node, replica).greet_all();
+            replica.admission.admit_if_confirmed(&core.node.cx, &mut replica.consensus);
+        }
+        core.advance_search()?;
+        core.check_running().map(|()| core)
+    }
+
+    /// Handles one input. [`poll`](Self::poll) returns the resulting outputs.
+    ///
+    /// Read `now` from the clock after taking the input from its queue. If `now` were earlier than
+    /// a request to renew a lease, the lease could expire before its holder's deadline.
+    pub fn handle(&mut self, now: Instant, input: Input) -> Result<()> {
+        let is_request = input.serves_requests() && self.stage.is_admitted();
+        let cx = &mut self.node.cx;
+        cx.due = cx.due.max(if is_request { DueWork::Requests } else { DueWork::All });
+        cx.now = cx.now.max(now);
+        let Some(input) = self.node.handle(input) else { return Ok(()) };
+        match (input, &mut self.stage) {
+            (Input::Member(input), _) => self.handle_member_input(*input)?,
+            (input, Stage::Member(replica)) => replica.handle(&mut self.node, input)?,
+            (input, _) => self.node.handle_without_replica(input),
+        }
+        StageHandler::new(self).drop_ended_replica()
+    }
+
+    fn handle_member_input(&mut self, input: MemberInput) -> Result<()> {
+        let outcome = match input {
+            MemberInput::Search(input) => SearchHandler::new(self).handle(input),
+            MemberInput::Found(request) => SearchHandler::new(self).start_founding(request),
+            MemberInput::Created(result) => return StageHandler::new(self).on_created(result),
+            MemberInput::NoRoom(reason) => {
+                StageHandler::new(self).on_no_room(reason);
+                None
+            }
+            MemberInput::Marked => {
+                self.healing.is_marking = false;
+                None
+            }
+        };
+        outcome.map_or(Ok(()), |outcome| StageHandler::new(self).on_search_outcome(outcome))
+    }
+
+    /// Returns the next output, or `None` if there is none until the next input.
+    pub fn poll(&mut self) -> Result<Option<Output>> {
+        let output = self.node.cx.next_output();
+        if output.is_some() || self.node.cx.due == DueWork::None {
+            return Ok(output);
+        }
+        let settled = self.settle();
+        self.node.cx.due = DueWork::None;
+        settled.map(|()| self.node.cx.next_output())
+    }
+
+    /// Processes all inputs since the last call, and a limited number of committed entries.
+    fn settle(&mut self) -> Result<()> {
+        self.check_running()?;
+        if let Stage::Member(replica) = &mut self.stage {
+            replica.start_iteration(&mut self.node)?;
+        }
+        match self.timekeeper.take_due(self.node.cx.now) {
+            0 => {}
+            ticks => self.tick(ticks)?,
+        }
+        self.expire();
+        let node = &mut self.node;
+        if let Stage::Member(replica) = &mut self.stage {
+            replica.advance(node)?;
+            StageHandler::new(self).drop_ended_replica()?;
+        } else {
+            node.leases.maintain(&mut node.cx, &mut node.writes);
+        }
+        self.node.finish_iteration();
+        match &mut self.stage {
+            Stage::Member(replica) => replica.finish_iteration(&mut self.node),
+            Stage::Creating(creation) => creation.advance(&mut self.node),
+            Stage::Searching(_) | Stage::Halted(..) => {}
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self, ticks: u32) -> Result<()> {
+        self.node.cx.due = DueWork::All;
+        let awaits_other_cluster = self.view().awaited_cluster().is_some();
+        if let Stage::Member(replica) = &mut self.stage {
+            replica.tick(&mut self.node, ticks, awaits_other_cluster);
+            StageHandler::new(self).drop_ended_replica()?;
+        } else {
+            // The last messages of a former member have left. Its connections would compete with
+            // those of a newer copy.
+            self.node.cx.peers.by_id.clear();
+            self.node.cx.publish_peers();
+        }
+        self.advance_search()?;
+        let obstacle = obstacle(&self.view());
+        self.obstacle_log.update(&self.node.cx, obstacle);
+        if self.stage.is_admitted() {
+            self.healing.forget_if_old(&mut self.node.cx);
+        }
+        Ok(())
+    }
+
+    fn advance_search(&mut self) -> Result<()> {
+        let outcome = SearchHandler::new(self).advance();
+        outcome.map_or(Ok(()), |outcome| StageHandler::new(self).on_search_outcome(outcome))
+    }
+
+    /// Fails the requests and writes whose deadline has passed.
+    fn expire(&mut self) {
+        if !self.node.cx.deadlines.start_expiry(self.node.cx.now) {
+            return;
+        }
+        self.node.cx.obstacle = obstacle(&self.view());
+        let now = self.node.cx.now;
+        let node = &mut self.node;
+        node.cx.due = DueWork::All;
+        for (owner, response) in node.writes.expire(&mut node.cx) {
+            match &mut self.stage {
+                Stage::Member(replica) => replica.complete_write(node, owner, response, now),
+                _ => node.complete_write(owner, response, now),
+            }
+        }
+        node.leases.expire(&mut node.cx);
+        node.reads.expire(&mut node.cx);
+        node.values.expire(&mut node.cx);
+        if let Stage::Member(replica) = &mut self.stage {
+            replica.expire(node);
+        }
+    }
+
+    /// Fails if the node has halted, and its disk has recorded the reason.
+    fn check_running(&self) -> Result<()> {
+        match &self.stage {
+            Stage::Halted(_, error) if !self.healing.is_marking => Err(error.duplicate()),
+            _ => Ok(()),
+        }
+    }
+
+    fn view(&self) -> LifecycleView<'_> {
+        let Self { node, search, stage, .. } = self;
+        LifecycleView { cx: &node.cx, members: node.machine.members(), search, stage }
+    }
+
+    // ---- queries
+
+    /// Returns the time by which the caller must pass [`Input::Time`].
+    pub fn wake_at(&self) -> Instant {
+        let ServingState { cx, machine, leases, values, .. } = &self.node;
+        if self.has_unapplied() && values.entry.is_none() {
+            return cx.now;
+        }
+        let next = self.timekeeper.next_tick.min(cx.deadlines.earliest());
+        let tick =
+            self.stage.replica().and_then(|it| it.lease_clock.next_due(&machine.tick_demand()));
+        [tick, leases.managed.next_due()].into_iter().flatten().fold(next, Instant::min)
+    }
+
+    pub fn status(&self) -> CoreStatus {
+        CoreStatus::of(self)
+    }
+
+    /// Returns the members in the state of this node.
+    pub fn member_list(&self) -> MemberList {
+        ReportedMembers::new(&self.node, self.stage.replica()).list()
+    }
+
+    /// Returns whether a closing node must wait until the votes have moved.
+    ///
+    /// A member whose disk takes no entries would not learn of the move.
+    pub fn delays_close(&self) -> bool {
+        !self.node.disk.is_rejecting()
+            && self.stage.replica().is_some_and(|replica| replica.delays_close(&self.node))
+    }
+
+    /// Returns the address at which the other nodes reach this one.
+    pub fn own_address(&self) -> &str {
+        self.node.cx.own_address()
+    }
+
+    /// Returns the number of outputs that wait for [`poll`](Self::poll).
+    pub fn output_count(&self) -> usize {
+        self.node.cx.output_count()
+    }
+
+    /// Returns a reader of the store's data. It can be used on any thread.
+    pub fn reader(&self) -> MvccReader {
+        self.node.machine.reader()
+    }
+
+    /// Returns the watch hub. The caller advances it after every event-loop iteration.
+    pub fn watch_hub(&self) -> &Arc<WatchHub> {
+        &self.node.watch_hub
+    }
+
+    pub fn lease_releases(&self) -> Arc<LeaseReleases> {
+        Arc::clone(&self.node.leases.releases)
+    }
+
+    pub fn machine(&self) -> &StateMachine {
+        &self.node.machine
+    }
+
+    pub fn address(&self) -> &EnvelopeAddress {
+        &self.node.cx.peers.address
+    }
+
+    /// Ends all managed leases when the node stops. The caller must wake the waiters of each one.
+    pub fn end_managed_leases(&mut self) -> Vec<Arc<ManagedLease>> {
+        self.node.leases.managed.end_where(self.node.cx.now, |_| true)
+    }
+
+    pub fn garbage_collector(&mut self) -> GarbageCollector<'_> {
+        GarbageCollector::new(&mut self.node)
+    }
+
+    /// Returns the term and the vote, with the last applied entry as the commit index.
+    ///
+    /// A closing node writes this to disk, so that it shows the same state when it opens again. The
+    /// commit index of consensus would be wrong here: up to that index, the log on disk may still
+    /// contain old entries that a new leader has replaced.
+    ///
+    /// `None` if the log may belong to another member than the state.
+    pub fn final_hard_state(&self) -> Option<HardState> {
+        let replica = self.stage.replica().filter(|_| self.view().has_own_state())?;
+        Some(HardState { commit: self.machine().applied().0, ..replica.consensus.hard_state() })
+    }
+
+    /// Returns how long callers waited for the writes that were applied since the last call.
+    #[cfg(feature = "metrics")]
+    pub fn take_write_durations(
+        &mut self,
+    ) -> crate::requests::duration_histogram::DurationHistogram {
+        std::mem::take(&mut self.node.writes.durations)
+    }
+
+    pub fn format(&self) -> Format {
+        self.node.cx.format
+    }
+
+    /// Returns the term for response headers.
+    pub fn term(&self) -> Term {
+        self.node.cx.role.term
+    }
+
+    /// Returns whether the local state is known to contain every acknowledged write.
+    ///
+    /// True if this member leads, has committed an entry in its term and is the only voter: no
+    /// other member can then have committed a write that is missing here. A learner can acknowledge
+    /// a write before this member has applied it.
+    pub fn leads_alone(&self) -> bool {
+        let is_current = || self.node.machine.members().len() == 1 || !self.has_unapplied();
+        self.stage.replica().is_some_and(|it| it.consensus.leads_alone())
+            && self.node.cx.is_open
+            && is_current()
+    }
+
+    /// Returns how recent the published state is: it has every write acknowledged before this time.
+    ///
+    /// Zero if no such time is known. The writes may have been acknowledged by any member.
+    pub fn current_as_of(&self) -> Instant {
+        self.node.reads.current_as_of
+    }
+
+    /// Returns the best member to transfer the leadership to. `None` if this member does not lead.
+    pub fn successor(&self) -> Option<NodeId> {
+        successor(&self.node.cx, self.machine(), &self.stage.replica()?.consensus)
+    }
+
+    /// Returns what the next entry waits for, and so all pending writes.
+    pub fn wait_stage(&self) -> WaitStage {
+        let machine = &self.node.machine;
+        let replica = self.stage.replica();
+        if self.has_unapplied() || machine.unfinished_since().is_some() {
+            WaitStage::Apply
+        } else if replica.is_some_and(|it| it.consensus.is_syncing(machine.applied().0.next())) {
+            WaitStage::Disk
+        } else {
+            WaitStage::Quorum
+        }
+    }
+
+    pub fn name(&self) -> &str {
+        &self.node.cx.settings.name
+    }
+
+    /// Returns whether committed entries are left for a later iteration.
+    pub fn has_unapplied(&self) -> bool {
+        self.stage.replica().is_some_and(|replica| !replica.apply_queue.is_empty())
+    }
+
+    pub fn has_leader(&self) -> bool {
+        self.node.cx.role.leader.is_some()
+    }
+
+    /// Returns whether there has been no leader for three election timeouts.
+    pub fn is_leaderless(&self) -> bool {
+        self.node.leader_history.is_missing
+    }
+
+    /// Returns whether this member learns of new writes.
+    pub fn is_connected(&self) -> bool {
+        self.has_leader() && self.node.cx.is_open && self.node.disk.outage().is_none()
+    }
+
+    /// Returns since when, and why, this member is not [connected](Self::is_connected).
+    pub fn outage(&self) -> Option<(Instant, String)> {
+        if self.has_leader() && self.node.cx.is_open {
+            return self.node.disk.outage().map(|(since, reason)| (since, reason.to_owned()));
+        }
+        let reason =
+            obstacle(&self.view()).unwrap_or_else(|| "the member has no leader".to_owned());
+        Some((self.node.leader_history.last_known_at.unwrap_or(self.node.cx.now), reason))
+    }
+
+    /// Returns the state of a lease, or `None` if the filter lets no such lease pass.
+    pub fn lease_info(&self, id: LeaseId, filter: &LeaseFilter) -> Option<LeaseInfo> {
+        let leases = self.node.machine.leases();
+        let lease = leases.find(id, filter)?;
+        let replica = lease.until.and(self.stage.replica());
+        let elapsed = replica.map_or(0, |it| it.lease_clock.millis_since_applied(self.node.cx.now));
+        Some(LeaseInfo {
+            granted_ttl: Duration::from_millis(lease.ttl),
+            remaining_ttl: Duration::from_millis(leases.remaining(lease).saturating_sub(elapsed)),
+        })
+    }
+
+    /// Returns the time of the lease clock, with the time since the last tick.
+    pub fn estimate_clock(&self) -> u64 {
+        let now = self.node.cx.now;
+        let elapsed = self.stage.replica().map_or(0, |it| it.lease_clock.millis_since_applied(now));
+        self.node.machine.leases().clock().now + elapsed
+    }
+
+    pub fn jobs_mut(&mut self) -> &mut JobIndex {
+        self.node.machine.jobs_mut()
+    }
+
+    /// Puts a key on this member only, as a bug would.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn corrupt_state(&mut self, key: &[u8], value: &[u8]) {
+        self.node.machine.corrupt(key, value);
+    }
+
+    /// Returns the log of this member, or `None` if the node is no member.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn inspect(&self) -> Option<ReplicaView<'_>> {
+        self.stage.replica().map(|replica| ReplicaView::of(&self.node, replica))
+    }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub fn inspector(&self) -> CoreInspector<'_> {
+        CoreInspector { node: &self.node, replica: self.stage.replica() }
+    }
+
+    /// Appends the sizes of all bounded collections. Call this only between event-loop iterations.
+    ///
+    /// The requests of this node's callers are not included: the mailbox limits them.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn sizes(&self, out: &mut Vec<BoundedSize>) {
+        self.inspector().sizes(out);
+        let reports = self.search.reports.len();
+        out.push(BoundedSize::new("reports of the search", reports, search::MAX_REPORTS));
+    }
+}

@@ -1,0 +1,426 @@
+//! A node without a leader asks its seeds and the known members, and chooses a cluster.
+//!
+//! | this node | joins |
+//! |---|---|
+//! | is empty | any cluster with a leader, an open one first |
+//! | cannot use its data | only the cluster of that data |
+//! | is in an unopened cluster | an open cluster; while it is alone, one with a lower id |
+//! | is in an open cluster | no other: the answers tell it only where its members are |
+//!
+//! The third row merges the clusters of several founders, unless each of them has a second member.
+//!
+//! The seeds of a node can all have moved or left. So the leader probes silent members too, and
+//! each probe to a member contains its name. With the autopilot, a node that has this name asks the
+//! sender like a seed.
+
+use std::time::Duration;
+
+use super::creation::NewMember;
+use super::founding::{self, PendingFounding};
+use super::view::{LifecycleView, ProbeTargets};
+use super::{Core, Stage, joining};
+use crate::base::ids::ClusterId;
+use crate::base::members::{ClusterView, MAX_LISTED_MEMBERS};
+use crate::base::time::Instant;
+use crate::base::vec_map::VecMap;
+use crate::cluster::io::{Output, Response};
+use crate::cluster::members::{
+    Answer, Contact, FoundRequest, JoinRequest, NodeReport, Probe, ReplicaEnd, SearchInput,
+    SearchMessage, SecretSeed, outdated_proof, removal_proof,
+};
+use crate::cluster::replication::{Context, MemberIdentity};
+use crate::error::ErrorKind;
+use crate::state_machine::{MemberChange, Membership};
+
+/// The maximum number of reports: from each node a probe, and answers for three addresses.
+pub const MAX_REPORTS: usize = 4 * MAX_LISTED_MEMBERS;
+
+/// For how many election timeouts a report or a refusal counts.
+const REPORT_TIMEOUTS: u32 = 3;
+
+/// What this node has learned from probes and answers.
+#[derive(Debug)]
+pub struct Search {
+    pub(super) seed: SecretSeed,
+    /// The number of directories that this boot has created.
+    pub(super) generation: u64,
+    /// Increases whenever earlier answers must no longer count.
+    round: u64,
+    /// The newest report of each node, by the address that it has answered for. `None` stands for
+    /// a probe, which any node can send.
+    pub(super) reports: VecMap<(Contact, Option<String>), (Instant, NodeReport)>,
+    /// The number of nodes at each seed, if the transport has reported it.
+    pub(super) seed_sizes: VecMap<String, usize>,
+    /// Why the leader has refused this node, and why a transport has.
+    pub(super) refusal: Option<(Instant, String)>,
+    pub(super) rejection: Option<(Instant, String)>,
+    /// A member that has probed this node by name, and its cluster.
+    pub(super) prober: Option<(Instant, (Contact, ClusterId))>,
+    /// Since when this member of an unopened cluster has had answers from an open one.
+    pub(super) rival_seen_at: Option<Instant>,
+    /// Since when there has been a refusal or a rejection without a break.
+    refused_since: Option<Instant>,
+    last_round_at: Instant,
+    next_round_at: Instant,
+    /// When to repeat the request to join. It is soon only after an answer, to spare a slow leader.
+    next_request_at: Instant,
+    pub(super) founding: Option<PendingFounding>,
+}
+
+impl Search {
+    pub fn new(seed: SecretSeed, now: Instant) -> Self {
+        Self {
+            seed,
+            generation: 0,
+            round: 0,
+            reports: VecMap::new(),
+            seed_sizes: VecMap::new(),
+            refusal: None,
+            rejection: None,
+            prober: None,
+            rival_seen_at: None,
+            refused_since: None,
+            last_round_at: now,
+            next_round_at: now,
+            next_request_at: now,
+            founding: None,
+        }
+    }
+
+    /// Returns the identity with which this node would become a new member.
+    pub(super) fn next_identity(&self) -> MemberIdentity {
+        self.seed.identity(self.generation)
+    }
+
+    /// Forgets all answers, ignores those on their way, and asks again at the next tick.
+    pub(super) fn restart(&mut self) {
+        self.round += 1;
+        self.reports.retain(|(_, target), _| target.is_none());
+        self.refusal = None;
+        self.next_round_at = Instant::default();
+    }
+
+    /// Each target has its own nonce, so that a node cannot answer for another address.
+    fn nonce(&self, target: &str) -> u64 {
+        self.seed.nonce(self.round, target)
+    }
+
+    /// Returns the reports from probes and from answers.
+    pub(super) fn all_reports(&self) -> impl Iterator<Item = (&Contact, &NodeReport)> + Clone {
+        self.reports.iter().map(|((contact, _), (_, report))| (contact, report))
+    }
+
+    pub(super) fn answers(&self) -> impl Iterator<Item = (&Contact, &NodeReport)> {
+        let answers = self.reports.iter().filter(|((_, target), _)| target.is_some());
+        answers.map(|((contact, _), (_, report))| (contact, report))
+    }
+
+    /// Returns whether a node has answered a probe to the address that it claims.
+    fn has_answered(&self, node: &Contact) -> bool {
+        self.reports.contains_key(&(node.clone(), Some(node.address.clone())))
+    }
+
+    /// Records a report. Returns whether it differs from the last one.
+    fn record(&mut self, key: (Contact, Option<String>), report: NodeReport, now: Instant) -> bool {
+        // Without the autopilot only probes name the member. That difference must not count as a
+        // change, or each probe would start another round.
+        let report = NodeReport { member: None, ..report };
+        // Probes may fill only half of the table, so that they cannot displace the answers.
+        let limit = if key.1.is_some() { MAX_REPORTS } else { MAX_REPORTS / 2 };
+        let is_changed = self.reports.get(&key).is_none_or(|(_, known)| *known != report);
+        let fits = self.reports.len() < limit || self.reports.contains_key(&key);
+        if fits {
+            // The node may have changed since it has answered for another address.
+            for ((contact, _), (_, known)) in self.reports.iter_mut() {
+                if key.1.is_some() && *contact == key.0 {
+                    known.clone_from(&report);
+                }
+            }
+            self.reports.insert(key, (now, report));
+        }
+        fits && is_changed
+    }
+}
+
+/// What the search asks of its node.
+#[derive(Debug)]
+pub(super) enum SearchOutcome {
+    /// The node founds a cluster, or a leader has accepted it.
+    Create(Box<NewMember>),
+    /// Another node has proved that this member must end.
+    End(ReplicaEnd),
+    /// This leader requests the change that gives another node its place.
+    Request(MemberChange),
+}
+
+/// Sends probes, and handles probes and answers.
+pub(super) struct SearchHandler<'a> {
+    cx: &'a mut Context,
+    members: &'a Membership,
+    search: &'a mut Search,
+    stage: &'a Stage,
+}
+
+impl<'a> SearchHandler<'a> {
+    pub(super) fn new(Core { node, search, stage, .. }: &'a mut Core) -> Self {
+        Self { cx: &mut node.cx, members: node.machine.members(), search, stage }
+    }
+
+    fn view(&self) -> LifecycleView<'_> {
+        LifecycleView { cx: self.cx, members: self.members, search: self.search, stage: self.stage }
+    }
+
+    /// Starts a call of `found`.
+    pub(super) fn start_founding(&mut self, request: FoundRequest) -> Option<SearchOutcome> {
+        if !self.cx.settings.may_vote {
+            let text = "may_vote is false: found the cluster on a replica that may vote";
+            self.cx.fail(request.request_id, ErrorKind::Config, text);
+            return None;
+        }
+        if self.search.founding.is_some() {
+            let text = "another call is founding a cluster on this node";
+            self.cx.fail(request.request_id, ErrorKind::ClusterExists, text);
+            return None;
+        }
+        self.search.founding = Some(PendingFounding::new(self.cx, request));
+        // Only answers from after the call count.
+        self.search.restart();
+        self.advance()
+    }
+
+    /// Returns the founder, or fails the call of `found`, once the seeds have answered.
+    fn advance_founding(&mut self) -> Option<NewMember> {
+        let decision = founding::decide(&self.view())?;
+        let request = self.search.founding.take().map(|pending| pending.request);
+        if let Err(error) = decision {
+            self.cx.respond(request?.request_id, Response::Failed(error));
+            return None;
+        }
+        Some(NewMember::founder(self.cx, self.search, request))
+    }
+
+    /// Forgets old reports, founds a cluster if that is due, and sends the probes that are due.
+    pub(super) fn advance(&mut self) -> Option<SearchOutcome> {
+        let now = self.cx.now;
+        let max_age = self.cx.settings.election * REPORT_TIMEOUTS;
+        let Search { reports, refusal, rejection, prober, .. } = self.search;
+        reports.retain(|_, (at, _)| now.since(*at) < max_age);
+        refusal.take_if(|(at, _)| now.since(*at) >= max_age);
+        rejection.take_if(|(at, _)| now.since(*at) >= max_age);
+        prober.take_if(|(at, _)| now.since(*at) >= max_age);
+        let is_refused = refusal.is_some() || rejection.is_some();
+        self.search.refused_since = self.search.refused_since.or(Some(now)).filter(|_| is_refused);
+        self.search.rival_seen_at =
+            self.view().open_rival().map(|_| self.search.rival_seen_at.unwrap_or(now));
+        if let Some(founder) = self.advance_founding() {
+            return Some(SearchOutcome::Create(Box::new(founder)));
+        }
+        if self.view().may_search() {
+            self.send_due_probes();
+        }
+        None
+    }
+
+    fn send_due_probes(&mut self) {
+        let now = self.cx.now;
+        let chosen = self.view().cluster_to_join();
+        // Many replicas can start at once. One that hears an open cluster has little to learn.
+        let has_found = self.search.answers().any(|(contact, report)| {
+            report.is_open && chosen.as_ref().is_some_and(|(_, at)| *at == contact.address)
+        });
+        let is_early = has_found && now.since(self.search.last_round_at) < self.max_pause();
+        let mut targets = ProbeTargets::new();
+        if now >= self.search.next_round_at && !is_early {
+            targets = self.view().search_targets();
+        }
+        // An empty round does not count, so a node that loses its leader probes at once.
+        if !targets.is_empty() {
+            self.search.last_round_at = now;
+            self.search.next_round_at = self.retry_at(self.cx.settings.election / 2);
+        }
+        if let Some((_, leader)) = chosen.as_ref().filter(|_| now >= self.search.next_request_at) {
+            self.search.next_request_at = self.retry_at(self.cx.settings.election / 2);
+            targets.insert(leader.clone(), None);
+        }
+        let join = chosen.map(|(cluster, _)| {
+            let MemberIdentity { node: id, incarnation, .. } = self.search.next_identity();
+            JoinRequest { cluster, id, incarnation, formats: self.cx.settings.formats }
+        });
+        for (target, expected_name) in targets {
+            self.probe(Probe { target, expected_name, join, ..Probe::default() });
+        }
+    }
+
+    /// Returns the end of a pause. It lasts an eighth of the time since the first refusal.
+    fn retry_at(&self, min: Duration) -> Instant {
+        let refused_for = self.search.refused_since.map(|at| self.cx.now.since(at));
+        self.cx.now.after((refused_for.unwrap_or_default() / 8).clamp(min, self.max_pause()))
+    }
+
+    /// Returns the longest pause between two probes, which a report outlives.
+    fn max_pause(&self) -> Duration {
+        self.cx.settings.election * (REPORT_TIMEOUTS - 1)
+    }
+
+    /// Sends a probe, with the nonce and the report of this node.
+    pub(super) fn probe(&mut self, probe: Probe) {
+        self.cx.counters.probes += 1;
+        let nonce = self.search.nonce(&probe.target);
+        let probe = Probe { nonce, sender: self.view().own_report(), ..probe };
+        self.send_to(probe.target.clone(), &SearchMessage::Probe(probe));
+    }
+
+    fn send_to(&mut self, address: String, message: &SearchMessage) {
+        self.cx.push(Output::SendTo { address, message: message.seal() });
+    }
+
+    pub(super) fn handle(&mut self, input: SearchInput) -> Option<SearchOutcome> {
+        match input {
+            SearchInput::Message(from, message) => match *message {
+                SearchMessage::Probe(probe) => return self.on_probe(from, probe),
+                SearchMessage::Answer(answer) => return self.on_answer(&from, answer),
+            },
+            SearchInput::Resolved { address, nodes } => {
+                if self.cx.settings.seeds.contains(&address) {
+                    self.search.seed_sizes.insert(address, nodes.max(1));
+                }
+            }
+            SearchInput::Rejected { address, reason } => {
+                let text = format!("the connection to {address:?} was rejected: {reason}");
+                // Several seeds reject in turn, and an obstacle that alternates is never logged.
+                if self.search.rejection.as_ref().is_none_or(|(_, known)| *known == text) {
+                    self.search.rejection = Some((self.cx.now, text));
+                }
+            }
+        }
+        None
+    }
+
+    fn on_probe(&mut self, from: Contact, probe: Probe) -> Option<SearchOutcome> {
+        self.learn_route(&from, &probe.sender);
+        if probe.sender.member.is_none() {
+            self.end_detours(&from);
+        }
+        let (answer, mut change) = joining::answer(&self.view(), &from, &probe);
+        // The transport may have verified only the name, which an invitation need not contain.
+        if matches!(change, Some(MemberChange::Bind { .. })) && !self.search.has_answered(&from) {
+            change = None;
+            self.probe(Probe { target: from.address.clone(), ..Probe::default() });
+        }
+        self.send_to(from.address.clone(), &SearchMessage::Answer(answer));
+        self.record_probe(from, probe);
+        change.filter(|_| self.members.pending().is_none()).map(SearchOutcome::Request)
+    }
+
+    fn record_probe(&mut self, from: Contact, probe: Probe) {
+        if let Some(name) = &probe.expected_name {
+            // Another cluster may still list an address that this node has taken over. An
+            // invitation without a name is for any node.
+            let is_own_name = name.is_empty() || *name == self.cx.settings.name;
+            if !is_own_name || !probe.sender.accepts(&self.cx.settings.token) {
+                return;
+            }
+            // Several members probe in turn, and an obstacle that alternates is never logged.
+            let is_first = self.search.prober.as_ref().is_none_or(|(_, (known, _))| *known == from);
+            if is_first && !probe.sender.is_empty {
+                self.search.prober = Some((self.cx.now, (from.clone(), probe.sender.cluster)));
+            }
+        }
+        // A node that has just started can answer now, so do not wait for the next round.
+        if self.search.record((from, None), probe.sender, self.cx.now) {
+            self.search.next_round_at = self.cx.now;
+        }
+    }
+
+    fn on_answer(&mut self, from: &Contact, answer: Answer) -> Option<SearchOutcome> {
+        let Answer { nonce, target, sender, view, refusal, proofs } = answer;
+        if nonce != self.search.nonce(&target) {
+            return None;
+        }
+        let cluster = sender.cluster;
+        self.search.record((from.clone(), Some(target.clone())), sender.clone(), self.cx.now);
+        let chosen = self.view().cluster_to_join();
+        if let Some((_, leader)) = chosen.filter(|(chosen, _)| *chosen == cluster) {
+            if target == leader {
+                let soon = self.retry_at(self.cx.settings.heartbeat);
+                self.search.next_request_at = self.search.next_request_at.min(soon);
+            }
+            if let Some(reason) = refusal {
+                self.search.refusal = Some((self.cx.now, reason));
+            }
+            let joiner = view.and_then(|it| NewMember::joiner(self.cx, self.search, cluster, it));
+            if let Some(joiner) = joiner {
+                return Some(SearchOutcome::Create(Box::new(joiner)));
+            }
+        } else if let Some(view) = view.filter(|_| cluster == self.cx.peers.address.cluster) {
+            self.learn_view(&view);
+        }
+        self.learn_route(from, &sender);
+        self.proved_end(&proofs).or_else(|| self.advance())
+    }
+
+    /// Adopts a newer view of this cluster, so that the hellos reach its current members.
+    fn learn_view(&mut self, view: &ClusterView) {
+        // With the autopilot, the sender could make itself a member anyway.
+        let is_trusted = self.cx.settings.autopilot
+            || self.knows_nothing()
+            || self.cx.peers.is_genuine_offer(view);
+        if is_trusted && self.stage.is_member() && !self.cx.has_contact() {
+            self.cx.peers.adopt(view);
+            self.cx.update_peers(self.members);
+        }
+    }
+
+    /// Returns whether this node has neither a state nor a view, and so no secret to check a claim.
+    fn knows_nothing(&self) -> bool {
+        self.cx.peers.view.members.is_empty() && !self.stage.has_state()
+    }
+
+    /// Accepts that this member must end, if a node proves it with the newest known secret.
+    fn proved_end(&self, proofs: &[u64]) -> Option<SearchOutcome> {
+        let is_in_doubt = self.stage.is_member() && !self.cx.has_contact();
+        // A member without a secret cannot check a proof, but it also has no data to lose.
+        if is_in_doubt && self.knows_nothing() && !proofs.is_empty() {
+            return Some(SearchOutcome::End(ReplicaEnd::Removed { may_return: true }));
+        }
+        let secret = *self.cx.peers.view.secrets.last().filter(|_| is_in_doubt)?;
+        let MemberIdentity { node: id, boot, .. } = self.cx.identity;
+        let ends = [
+            (removal_proof(secret, id, false), ReplicaEnd::Removed { may_return: false }),
+            (removal_proof(secret, id, true), ReplicaEnd::Removed { may_return: true }),
+            (outdated_proof(secret, id, boot), ReplicaEnd::Outdated),
+        ];
+        let (_, end) = ends.into_iter().find(|(proof, _)| proofs.contains(proof))?;
+        Some(SearchOutcome::End(end))
+    }
+
+    /// Sends the messages for a silent member to the address at which it has just spoken.
+    fn learn_route(&mut self, from: &Contact, report: &NodeReport) {
+        let Some((id, (incarnation, boot))) = report.member else { return };
+        let announced = self.members.get(id).map(|it| it.boot).unwrap_or_default();
+        let peer = self.cx.peers.by_id.get(&id);
+        if self.cx.settings.autopilot
+            && self.stage.is_member()
+            && report.cluster == self.cx.peers.address.cluster
+            && id != self.cx.identity.node
+            && peer.is_some_and(|it| it.name == from.name && it.incarnation == Some(incarnation))
+            && !boot.contradicts(announced)
+            && !self.cx.is_responding(id)
+        {
+            self.cx.set_detour(id, Some(&from.address));
+        }
+    }
+
+    /// Ends the detours to a node that has stopped being a member.
+    ///
+    /// A stray copy would otherwise keep the running member silent until it can replace it.
+    fn end_detours(&mut self, to: &Contact) {
+        for id in self.cx.peers.others() {
+            let peer = &self.cx.peers.by_id[&id];
+            let has_detour = peer.detour.as_ref().is_some_and(|(_, at)| *at == to.address);
+            if has_detour && peer.name == to.name {
+                self.cx.set_detour(id, None);
+            }
+        }
+    }
+}

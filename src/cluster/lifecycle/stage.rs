@@ -1,0 +1,150 @@
+//! The stages of a node, and all transitions between them.
+
+use super::Core;
+use super::creation::{Creation, NewMember};
+use super::healing::{Healing, SearchCause, UnusedDirectory};
+use super::search::{Search, SearchOutcome};
+use super::view::LifecycleView;
+use crate::base::members::MemberState;
+use crate::cluster::members::{CreatedMember, OldFiles, ReplicaEnd};
+use crate::cluster::replication::Replica;
+use crate::cluster::replication::ServingState;
+use crate::error::{Error, Result};
+use crate::state_machine::Command;
+
+/// The stage of a node. A transition consumes everything that the previous stage owns.
+pub(super) enum Stage {
+    /// The node looks for a cluster that accepts it as a new member.
+    Searching(UnusedDirectory),
+    /// The disk creates the directory of a new member.
+    Creating(Box<Creation>),
+    Member(Box<Replica>),
+    Halted(MemberState, Error),
+}
+
+impl Default for Stage {
+    fn default() -> Self {
+        Self::Searching(UnusedDirectory { cause: SearchCause::Empty, old_files: OldFiles::None })
+    }
+}
+
+impl Stage {
+    pub(super) fn replica(&self) -> Option<&Replica> {
+        if let Self::Member(replica) = self { Some(replica) } else { None }
+    }
+
+    pub(super) fn is_member(&self) -> bool {
+        self.replica().is_some()
+    }
+
+    pub(super) fn is_admitted(&self) -> bool {
+        self.replica().is_some_and(|replica| replica.admission.is_admitted())
+    }
+
+    /// Returns whether the node is a member whose directory has a state of the cluster.
+    pub(super) fn has_state(&self) -> bool {
+        self.replica().is_some_and(|replica| replica.consensus.has_state())
+    }
+}
+
+/// Moves a node from one stage to the next.
+pub(super) struct StageHandler<'a> {
+    node: &'a mut ServingState,
+    stage: &'a mut Stage,
+    search: &'a mut Search,
+    healing: &'a mut Healing,
+}
+
+impl<'a> StageHandler<'a> {
+    pub(super) fn new(Core { node, stage, search, healing, .. }: &'a mut Core) -> Self {
+        Self { node, stage, search, healing }
+    }
+
+    /// Searches or halts if the replica has found a reason to end.
+    pub(super) fn drop_ended_replica(&mut self) -> Result<()> {
+        let Stage::Member(replica) = self.stage else { return Ok(()) };
+        replica.admission.end.take().map_or(Ok(()), |end| self.drop_replica(end))
+    }
+
+    fn drop_replica(&mut self, end: ReplicaEnd) -> Result<()> {
+        match self.healing.on_replica_ended(self.node, end) {
+            // A cluster that has not opened may give way to another one, and never answer again.
+            Ok(SearchCause::Removed) if !(self.stage.has_state() && self.node.cx.is_open) => {
+                self.search(self.cause_without_data())
+            }
+            Ok(cause) => self.search(cause),
+            Err(error) if error.is_removed() => {
+                self.enter(Stage::Halted(MemberState::Removed, error))
+            }
+            Err(error) => {
+                let Self { node, search, stage, .. } = self;
+                let members = node.machine.members();
+                let state = LifecycleView { cx: &node.cx, members, search, stage }.member_state();
+                self.enter(Stage::Halted(state, error))
+            }
+        }
+    }
+
+    /// Searches for a new id, or halts if the node may not heal.
+    pub(super) fn search(&mut self, cause: SearchCause) -> Result<()> {
+        self.search.restart();
+        self.enter(self.healing.next_stage(self.node, self.unused_directory(cause)))
+    }
+
+    pub(super) fn on_search_outcome(&mut self, outcome: SearchOutcome) -> Result<()> {
+        match outcome {
+            SearchOutcome::Create(member) => self.create(*member),
+            SearchOutcome::End(end) => self.drop_replica(end),
+            SearchOutcome::Request(change) => {
+                let Stage::Member(replica) = self.stage else { unreachable!("this node leads") };
+                let command = Command::ChangeMembers(Box::new(change));
+                replica.changes.request(&mut self.node.cx, &mut self.node.writes, &command);
+                Ok(())
+            }
+        }
+    }
+
+    fn create(&mut self, member: NewMember) -> Result<()> {
+        let directory = match &*self.stage {
+            Stage::Searching(directory) => directory.clone(),
+            _ => self.unused_directory(self.cause_without_data()),
+        };
+        self.enter(Stage::Creating(Box::new(Creation::new(member, directory))))
+    }
+
+    pub(super) fn on_no_room(&mut self, reason: String) {
+        let Stage::Creating(creation) = self.stage else { unreachable!("a creation runs") };
+        creation.on_no_room(&self.node.cx, reason);
+    }
+
+    pub(super) fn on_created(&mut self, result: Result<Box<CreatedMember>>) -> Result<()> {
+        let Stage::Creating(creation) = std::mem::take(self.stage) else {
+            unreachable!("a creation runs")
+        };
+        *self.stage = match result {
+            Ok(created) => {
+                self.search.generation += 1;
+                self.search.restart();
+                creation.finish(self.node, self.healing, self.search.seed, *created)?
+            }
+            Err(error) => creation.fail(&mut self.node.cx, error)?,
+        };
+        Ok(())
+    }
+
+    /// Returns why a member that has no data of an open cluster needs a new id.
+    fn cause_without_data(&self) -> SearchCause {
+        if self.stage.has_state() { SearchCause::Unopened } else { SearchCause::Empty }
+    }
+
+    fn unused_directory(&self, cause: SearchCause) -> UnusedDirectory {
+        UnusedDirectory::new(cause, self.stage, self.node.cx.peers.address.cluster)
+    }
+
+    fn enter(&mut self, next: Stage) -> Result<()> {
+        match std::mem::replace(self.stage, next) {
+            Stage::Member(replica) => replica.end(self.node),
+            _ => Ok(()),
+        }
+    }
+}

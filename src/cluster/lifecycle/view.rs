@@ -1,0 +1,182 @@
+//! What a node concludes from its stage, its members and the answers of other nodes.
+
+use std::cmp::Reverse;
+
+use super::Stage;
+use super::healing::SearchCause;
+use super::search::Search;
+use crate::base::ids::ClusterId;
+use crate::base::members::MemberState;
+use crate::base::vec_map::{VecMap, VecSet};
+use crate::cluster::members::{Contact, NodeReport};
+use crate::cluster::replication::{Context, MemberIdentity};
+use crate::state_machine::Membership;
+
+/// For how many election timeouts a new cluster waits for an open one to elect a leader.
+const ELECTION_WAIT_TIMEOUTS: u32 = 10;
+
+/// The addresses to probe, each with the name of the member that is recorded there.
+pub(super) type ProbeTargets = VecMap<String, Option<String>>;
+
+/// A read-only view of the parts of a node that decide about its cluster.
+pub(super) struct LifecycleView<'a> {
+    pub cx: &'a Context,
+    pub members: &'a Membership,
+    pub search: &'a Search,
+    pub stage: &'a Stage,
+}
+
+impl LifecycleView<'_> {
+    pub(super) fn member_state(&self) -> MemberState {
+        match self.stage {
+            Stage::Searching(_) if self.is_empty() => MemberState::Searching,
+            Stage::Searching(_) => MemberState::Healing,
+            Stage::Halted(state, _) => *state,
+            Stage::Creating(_) => MemberState::Joining,
+            Stage::Member(_) if !self.has_own_state() => MemberState::Joining,
+            Stage::Member(_) if !self.cx.is_open => MemberState::Founding,
+            Stage::Member(_) if !self.stage.is_admitted() => MemberState::Starting,
+            Stage::Member(_) => MemberState::Active,
+        }
+    }
+
+    /// Returns whether this node has no data, and no leader that is about to send it some.
+    ///
+    /// A member that has never received a snapshot has acknowledged nothing, so it is empty too.
+    /// So is a node that has left a cluster before it opened.
+    pub(super) fn is_empty(&self) -> bool {
+        match self.stage {
+            Stage::Searching(directory) => {
+                matches!(directory.cause, SearchCause::Empty | SearchCause::Unopened)
+            }
+            Stage::Creating(_) | Stage::Halted(..) => false,
+            Stage::Member(_) => !self.stage.has_state() && !self.cx.has_contact(),
+        }
+    }
+
+    /// Returns whether the state in memory is that of the directory, and not of a former member.
+    pub(super) fn has_own_state(&self) -> bool {
+        self.stage.is_member() && self.members.get(self.cx.identity.node).is_some()
+    }
+
+    pub(super) fn may_search(&self) -> bool {
+        matches!(self.stage, Stage::Searching(_) | Stage::Member(_)) && !self.cx.is_closing
+    }
+
+    pub(super) fn own_report(&self) -> NodeReport {
+        let MemberIdentity { node, incarnation, boot } = self.cx.identity;
+        let leader = self.cx.role.leader.filter(|_| self.stage.is_admitted());
+        let address_of = |id| match self.cx.peers.by_id.get(&id) {
+            _ if id == node => Some(self.cx.own_address().to_owned()),
+            peer => peer.map(|peer| peer.route().to_owned()),
+        };
+        NodeReport {
+            token: self.cx.settings.token.clone(),
+            is_empty: self.is_empty(),
+            is_healing: self.member_state() == MemberState::Healing,
+            cluster: self.cx.peers.address.cluster,
+            is_open: self.cx.is_open,
+            leader: leader.filter(|_| self.cx.has_contact()).and_then(address_of),
+            member: self.stage.is_member().then_some((node, (incarnation, boot))),
+            never_votes: !self.cx.settings.may_vote,
+        }
+    }
+
+    /// Returns the addresses to probe: without a leader, those of all members and the seeds.
+    ///
+    /// The leader probes the silent members.
+    pub(super) fn search_targets(&self) -> ProbeTargets {
+        let is_settled = self.cx.is_open && self.cx.has_contact() && self.stage.is_admitted();
+        let is_silent = |id| self.cx.is_leader() && !self.cx.is_responding(id);
+        let others = self.cx.peers.view.members.iter().filter(|it| it.id != self.cx.identity.node);
+        let members = others.filter(|member| !is_settled || is_silent(member.id));
+        let mut targets: ProbeTargets =
+            members.map(|it| (it.address.clone(), Some(it.name.clone()))).collect();
+        if !is_settled {
+            // Without the autopilot, a stranger must not choose the cluster of this node.
+            let prober = self.search.prober.as_ref().filter(|_| self.cx.settings.autopilot);
+            let prober = prober.map(|(_, (contact, _))| &contact.address);
+            let seeds = self.cx.settings.seeds.iter().chain(prober);
+            targets.extend(seeds.map(|address| (address.clone(), None)));
+        }
+        targets.remove(self.cx.own_address());
+        targets
+    }
+
+    /// Returns the answers to the probes that went to a seed.
+    pub(super) fn seed_answers(&self) -> impl Iterator<Item = (&Contact, &NodeReport)> {
+        let is_seed = |target: &String| self.cx.settings.seeds.contains(target);
+        let reports = self.search.reports.iter();
+        let answers = reports.filter(move |((_, target), _)| target.as_ref().is_some_and(is_seed));
+        answers.map(|((contact, _), (_, report))| (contact, report))
+    }
+
+    /// Returns a member of an open cluster that has answered this member of an unopened one.
+    pub(super) fn open_rival(&self) -> Option<(&Contact, &NodeReport)> {
+        let own = self.cx.peers.address.cluster;
+        let token = &self.cx.settings.token;
+        let is_rival = |it: &NodeReport| it.is_open && it.cluster != own && it.accepts(token);
+        let is_founding = self.has_own_state() && !self.cx.is_open;
+        self.search.answers().find(|(_, report)| is_founding && is_rival(report))
+    }
+
+    /// Returns a member of an open cluster, if this new cluster must wait for its election.
+    ///
+    /// Two members that were restored from a backup could otherwise open a second cluster while
+    /// the others elect a new leader. The wait ends, because a restore also follows a lost quorum.
+    pub(super) fn awaited_cluster(&self) -> Option<(&Contact, &NodeReport)> {
+        let wait = self.cx.settings.election * ELECTION_WAIT_TIMEOUTS;
+        let is_recent = self.cx.now.since(self.search.rival_seen_at?) < wait;
+        self.open_rival().filter(|(_, report)| is_recent || report.leader.is_some())
+    }
+
+    /// Returns the seeds from which an answer is missing.
+    pub(super) fn silent_seeds(&self) -> Vec<&str> {
+        let Search { reports, seed_sizes, .. } = &self.search;
+        let is_silent = |seed: &&String| {
+            let answers = reports.keys().filter(|(_, target)| target.as_ref() == Some(seed));
+            *seed != self.cx.own_address() && answers.count() < *seed_sizes.get(*seed).unwrap_or(&1)
+        };
+        self.cx.settings.seeds.iter().filter(is_silent).map(String::as_str).collect()
+    }
+
+    /// Returns the cluster that this node asks for a place, and the address of its leader.
+    pub(super) fn cluster_to_join(&self) -> Option<(ClusterId, String)> {
+        let own = self.cx.peers.address.cluster;
+        let is_alone = || {
+            let members = self.members;
+            members.iter().filter(|it| it.incarnation.is_some()).count() == 1
+                && members.pending().is_none()
+        };
+        let may_join = |report: &NodeReport| match self.stage {
+            _ if !report.accepts(&self.cx.settings.token) => false,
+            _ if self.is_empty() => true,
+            Stage::Searching(_) if own.get() == 0 => report.is_open,
+            Stage::Searching(_) => report.cluster == own,
+            _ => !self.cx.is_open && (report.is_open || (report.cluster < own && is_alone())),
+        };
+        // A member that has probed this node counts only if no seed leads to another cluster.
+        let has_cluster =
+            |it: &&NodeReport| it.knows_cluster() && it.accepts(&self.cx.settings.token);
+        let of_seeds = self.seed_answers().map(|(_, report)| report).filter(has_cluster);
+        let of_seeds: Vec<_> = of_seeds.map(|report| report.cluster).collect();
+        let is_eligible = |id| of_seeds.is_empty() || of_seeds.contains(&id);
+        let reports = self.search.answers().map(|(_, report)| report);
+        let best = reports
+            .filter(|it| it.leader.is_some() && may_join(it) && is_eligible(it.cluster))
+            .max_by_key(|report| (report.is_open, Reverse(report.cluster)))?;
+        let has_place = best.cluster == own && self.stage.is_member();
+        let is_busy = self.search.founding.is_some() || !self.may_search();
+        Some((best.cluster, best.leader.clone()?)).filter(|_| !has_place && !is_busy)
+    }
+
+    /// Returns the names of this node and of the possible voters that it has heard of.
+    pub(super) fn known_replicas(&self) -> VecSet<&str> {
+        let settings = &self.cx.settings;
+        let others = self
+            .search
+            .all_reports()
+            .filter(|(_, it)| it.accepts(&settings.token) && !it.never_votes);
+        others.map(|(contact, _)| contact.name.as_str()).chain([settings.name.as_str()]).collect()
+    }
+}

@@ -1,0 +1,145 @@
+//! Whether this node may take part in consensus.
+//!
+//! Raft assumes that a member never forgets a vote or an acknowledged entry. A node cannot tell by
+//! itself whether its directory is an old copy, so it asks the others. They know two facts:
+//!
+//! | fact | reveals |
+//! |---|---|
+//! | the newest boot that it has announced | a copy from before that boot |
+//! | the last committed entry that it has acknowledged | a copy from within that boot |
+//!
+//! The node is admitted when the leader has confirmed it, or half of the voters. It needs that many
+//! for an election anyway, so the check costs no availability. Later replies still count.
+
+use super::hello::Verdict;
+use crate::base::ids::NodeId;
+use crate::base::time::Instant;
+use crate::base::vec_map::VecSet;
+use crate::cluster::consensus::Consensus;
+use crate::cluster::io::Response;
+use crate::cluster::replication::context::Context;
+use crate::error::Error;
+use crate::requests::{PendingWrites, WriteOwner};
+use crate::state_machine::{Announcement, Candidacy, Command, CommandResponse, Rejection};
+
+/// The reason why a replica must end.
+#[derive(Debug)]
+pub enum ReplicaEnd {
+    /// The data directory is an old copy.
+    Outdated,
+    /// The state differs from that of a majority.
+    Diverged,
+    /// The member needs a damaged value that no other member has.
+    Damaged(String),
+    Removed {
+        /// Whether the node may join as a new member without an operator.
+        may_return: bool,
+    },
+    /// The program does not support the format of the cluster.
+    Unsupported(Error),
+}
+
+/// The progress of this node's admission. See the module documentation.
+#[derive(Debug)]
+pub struct Admission {
+    /// The members that have confirmed this one, until they are enough.
+    confirmed: Option<VecSet<NodeId>>,
+    pub(super) last_hello_at: Instant,
+    /// Whether the write that announces this boot is pending.
+    is_announcing: bool,
+    pub end: Option<ReplicaEnd>,
+}
+
+impl Admission {
+    pub fn new(now: Instant) -> Self {
+        Self { confirmed: Some(VecSet::new()), last_hello_at: now, is_announcing: false, end: None }
+    }
+
+    pub fn is_admitted(&self) -> bool {
+        self.confirmed.is_none() && !self.has_ended()
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.end.is_some()
+    }
+
+    /// Lets the node drop this replica. The first reason counts.
+    pub fn end(&mut self, reason: ReplicaEnd) {
+        self.end.get_or_insert(reason);
+    }
+
+    /// Admits this node if it and the members that have confirmed it are half of the voters.
+    pub fn admit_if_confirmed(&mut self, cx: &Context, consensus: &mut Consensus) {
+        let Some(confirmed) = &self.confirmed else { return };
+        let is_present = |id| id == cx.identity.node || confirmed.contains(&id);
+        let voters = cx.peers.view.members.iter().filter(|member| member.is_voter);
+        let count = voters.clone().count();
+        let present = voters.filter(|it| is_present(it.id)).count();
+        // Half and not a majority: two of the four voters of a joint configuration can be a quorum.
+        if present > 0 && present * 2 >= count && (present == count || !confirmed.is_empty()) {
+            self.admit(consensus);
+        }
+    }
+
+    pub fn admit(&mut self, consensus: &mut Consensus) {
+        if self.confirmed.take().is_some() {
+            consensus.campaign_if_sole_voter();
+        }
+    }
+
+    /// Handles the verdict of another member about this boot.
+    pub(super) fn on_verdict(
+        &mut self,
+        cx: &Context,
+        consensus: &mut Consensus,
+        from: NodeId,
+        verdict: &Verdict,
+    ) {
+        match *verdict {
+            Verdict::Unknown => {}
+            Verdict::Removed { may_return } => self.end(ReplicaEnd::Removed { may_return }),
+            Verdict::Outdated => self.end(ReplicaEnd::Outdated),
+            Verdict::Welcome { acknowledged: (index, term), .. }
+                if !consensus.reaches(index, term) =>
+            {
+                self.end(ReplicaEnd::Outdated);
+            }
+            Verdict::Welcome { is_from_leader: true, .. } => self.admit(consensus),
+            Verdict::Welcome { .. } => {
+                if let Some(confirmed) = &mut self.confirmed {
+                    confirmed.insert(from);
+                }
+                self.admit_if_confirmed(cx, consensus);
+            }
+        }
+    }
+
+    /// Writes this boot into the log, once this node is admitted and has a leader.
+    pub fn announce(&mut self, cx: &mut Context, writes: &mut PendingWrites) {
+        if self.is_announcing || !self.is_admitted() || cx.role.leader.is_none() {
+            return;
+        }
+        let settings = &cx.settings;
+        let is_closing = cx.is_closing;
+        let zone = settings.zone.clone();
+        let never_votes = !settings.may_vote;
+        let command = Command::Announce(Box::new(Announcement {
+            address: settings.address.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            formats: settings.agreed_formats,
+            candidacy: Candidacy { zone, never_votes, is_closing },
+        }));
+        self.is_announcing = writes.push_internal(cx, WriteOwner::Announcement, command.encode());
+    }
+
+    pub fn on_announced(&mut self, cx: &mut Context, response: &Response) {
+        self.is_announcing = false;
+        match response {
+            Response::Applied(CommandResponse::Announced) => cx.is_announced = true,
+            Response::Applied(
+                CommandResponse::Superseded | CommandResponse::Rejected(Rejection::BootRepeated(_)),
+            ) => self.end(ReplicaEnd::Outdated),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The policy of the leader: which change of the members it requests by itself.
+//!
+//! The policy is a function of the members and of what the leader has observed about them. It has
+//! no state, and returns the first of these changes that is due:
+//!
+//! 1. the removal of a replaced member that has no vote left to pass on;
+//! 2. the promotion of a replacement, or of any learner while `votes.rs` does not apply;
+//! 3. a move of votes (`votes.rs`), with the autopilot in an open cluster;
+//! 4. the end of a join: the learner becomes a standby;
+//! 5. the eviction of a learner that stays silent;
+//! 6. the expiry of an unused invitation.
+//!
+//! `cluster/members/health.rs` observes the members. `cluster/members/changes.rs` refuses
+//! a change that would lose the quorum.
+
+mod votes;
+
+use std::time::Duration;
+
+use self::votes::{VoteMove, VotePlanner};
+use crate::base::ids::NodeId;
+use crate::base::members::PromotionDelay;
+use crate::base::vec_map::VecMap;
+use crate::state_machine::{Member, MemberChange, Membership};
+
+/// For how many election timeouts a silent member may only be stalled, and so may return soon.
+pub const STALL_TIMEOUTS: u32 = 10;
+
+/// The settings of the leader that the policy uses. See [`Config`](crate::Config).
+#[derive(Clone, Copy, Debug)]
+pub struct AutopilotSettings {
+    /// Whether the leader chooses the voters, and removes silent members.
+    pub is_enabled: bool,
+    pub election: Duration,
+    pub promotion_delay: Duration,
+    pub remove_after: Duration,
+    pub invitation_ttl: Duration,
+}
+
+/// What the leader has observed about one member.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemberObservation {
+    /// The time since its last envelope, if that has arrived within an election timeout.
+    pub silence: Option<Duration>,
+    /// For how long the member has not responded to leaders, if this leader counts it as lost.
+    pub absence: Option<Duration>,
+    /// For how long a learner has kept up with the log.
+    pub current_for: Option<Duration>,
+    /// Whether this leader has measured a learner too briefly to doubt it.
+    pub is_unmeasured: bool,
+    pub is_disk_full: bool,
+    /// How often the member has recently lost its vote because it was silent.
+    pub failures: u32,
+    /// The age of an unused invitation that can expire.
+    pub invited_for: Option<Duration>,
+}
+
+/// The input of the policy at one moment. See the module documentation.
+#[derive(Debug)]
+pub struct Autopilot<'a> {
+    pub settings: AutopilotSettings,
+    pub members: &'a Membership,
+    pub leader: NodeId,
+    pub observations: VecMap<NodeId, MemberObservation>,
+    /// Whether this cluster is new, and must give way if an open one elects a leader.
+    pub awaits_other_cluster: bool,
+}
+
+impl Autopilot<'_> {
+    /// Returns the next change that the leader requests.
+    pub fn next_change(&self) -> Option<MemberChange> {
+        let members = self.members;
+        if members.pending().is_some() {
+            return None;
+        }
+        if let Some(id) = members.iter().find_map(|member| self.member_replaced_by(member)) {
+            return Some(MemberChange::Remove { id });
+        }
+        let learner = members.iter().find(|member| self.is_promoted_alone(member));
+        let votes =
+            learner.map(|it| VoteMove::new([it], [])).or_else(|| self.planner()?.due_move());
+        if let Some(VoteMove { promoted, demoted }) = votes {
+            return Some(MemberChange::MoveVotes { version: members.version(), promoted, demoted });
+        }
+        if let Some(&Member { id, .. }) = members.iter().find(|member| self.has_joined(member)) {
+            return Some(MemberChange::MarkStandby { id });
+        }
+        if let Some(&Member { id, .. }) = members.iter().find(|member| self.is_gone(member)) {
+            return Some(MemberChange::Evict { id });
+        }
+        let ttl = Some(self.settings.invitation_ttl);
+        let expired = members.iter().find(|member| self.observed(member).invited_for >= ttl)?;
+        Some(MemberChange::Expire { id: expired.id, invited_at: expired.invited_at })
+    }
+
+    /// Returns why each learner is not a voter.
+    pub fn promotion_delays(&self) -> VecMap<NodeId, PromotionDelay> {
+        let needed = self.planner().map(|planner| planner.needed_learners()).unwrap_or_default();
+        let delay = |member: &Member| {
+            let observed = self.observed(member);
+            // A change of the leader must not end the readiness of all standbys.
+            let is_measured = !(member.is_standby && observed.is_unmeasured);
+            match observed.current_for {
+                _ if member.incarnation.is_none() => PromotionDelay::NotStarted,
+                _ if member.candidacy.is_closing => PromotionDelay::Unreachable,
+                _ if is_measured && observed.silence.is_none() => PromotionDelay::Unreachable,
+                None if is_measured => PromotionDelay::CatchingUp,
+                _ if member.stays_learner => PromotionDelay::Manual,
+                _ if member.candidacy.never_votes => PromotionDelay::NeverVotes,
+                _ if member.is_standby && observed.is_disk_full => PromotionDelay::DiskFull,
+                _ if member.is_standby && !needed.contains(&member.id) => PromotionDelay::NotNeeded,
+                _ => PromotionDelay::Stabilizing,
+            }
+        };
+        self.members.iter().filter(|it| it.learner).map(|it| (it.id, delay(it))).collect()
+    }
+
+    fn chooses_voters(&self) -> bool {
+        self.settings.is_enabled && self.members.is_open()
+    }
+
+    fn planner(&self) -> Option<VotePlanner<'_>> {
+        self.chooses_voters().then(|| VotePlanner::new(self))
+    }
+
+    /// Returns the member that `new` replaces, if `new` or a standby has its vote already.
+    fn member_replaced_by(&self, new: &Member) -> Option<NodeId> {
+        let old = self.members.get(new.replaces?)?;
+        // A member that a caller replaces may be running, and its replacement may never start.
+        let has_arrived = new.has_joined_itself || self.observed(new).current_for.is_some();
+        (!new.learner || (old.learner && has_arrived && self.chooses_voters())).then_some(old.id)
+    }
+
+    /// Returns whether the promotion of a learner is due, regardless of the other learners.
+    fn is_promoted_alone(&self, member: &Member) -> bool {
+        let Some(current_for) = self.observed(member).current_for else { return false };
+        let former = member.replaces.filter(|_| member.has_joined_itself);
+        let is_dead = |it: &Member| former == Some(it.id) && self.observed(it).absence.is_some();
+        let working = self.members.iter().filter(|it| !it.learner && !is_dead(it)).count();
+        let is_urgent = working < self.members.target_voters();
+        member.is_candidate()
+            && (member.replaces.is_some() || !self.chooses_voters())
+            && !self.awaits_other_cluster
+            && (is_urgent || current_for >= self.settings.promotion_delay)
+    }
+
+    /// Returns whether a learner has caught up, and the cluster is known not to need its vote.
+    ///
+    /// Its readiness lets a deployment stop the next voter. The previous one may have stopped a
+    /// moment ago, so each voter must have responded since the learner has caught up.
+    fn has_joined(&self, member: &Member) -> bool {
+        let Some(current_for) = self.observed(member).current_for else { return false };
+        let is_running = |voter: &Member| {
+            let MemberObservation { silence, absence, .. } = self.observed(voter);
+            absence.is_none() && silence.is_some_and(|span| span < current_for)
+        };
+        let mut voters = self.members.iter().filter(|it| !it.learner && it.id != self.leader);
+        let has_announced = member.formats.is_some();
+        member.is_joining()
+            && has_announced
+            && (member.candidacy.never_votes || (self.chooses_voters() && voters.all(is_running)))
+    }
+
+    /// Returns whether a learner has been silent for `remove_after`.
+    fn is_gone(&self, member: &Member) -> bool {
+        self.settings.is_enabled
+            && member.is_evictable()
+            && self.observed(member).absence >= Some(self.settings.remove_after)
+    }
+
+    fn observed(&self, member: &Member) -> MemberObservation {
+        self.observations.get(&member.id).copied().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,195 @@
+//! Chooses the voters of an open cluster, as dqlite assigns its roles.
+//!
+//! The first row that applies decides:
+//!
+//! | the cluster has | move |
+//! |---|---|
+//! | too many voters | the surplus become standbys |
+//! | too few voters | learners fill up the number, or else the highest odd number |
+//! | a voter that is silent, closing, or set never to vote | a learner takes its vote |
+//! | a zone with two voters more than that of a stable learner | the learner takes one vote |
+//!
+//! A member that has lost its vote by silence must keep up four times as long after each failure,
+//! so a flapping replica causes ever fewer moves.
+
+use std::cmp::Reverse;
+
+use super::{Autopilot, STALL_TIMEOUTS};
+use crate::base::ids::NodeId;
+use crate::state_machine::Member;
+
+/// For how many election timeouts a voter may be silent before it loses its vote.
+const SILENT_TIMEOUTS: u32 = 2;
+
+/// The learners that become voters, and the voters that become standbys, in ascending order.
+#[derive(Debug)]
+pub(super) struct VoteMove {
+    pub promoted: Vec<NodeId>,
+    pub demoted: Vec<NodeId>,
+}
+
+impl VoteMove {
+    pub(super) fn new<'a>(
+        promoted: impl IntoIterator<Item = &'a Member>,
+        demoted: impl IntoIterator<Item = &'a Member>,
+    ) -> Self {
+        Self { promoted: sorted_ids(promoted), demoted: sorted_ids(demoted) }
+    }
+}
+
+/// The voters, and the learners that could vote now.
+pub(super) struct VotePlanner<'a> {
+    policy: &'a Autopilot<'a>,
+    voters: Vec<&'a Member>,
+    candidates: Vec<&'a Member>,
+}
+
+impl<'a> VotePlanner<'a> {
+    pub(super) fn new(policy: &'a Autopilot<'a>) -> Self {
+        let is_fit = |member: &&Member| {
+            let observed = policy.observed(member);
+            member.is_candidate()
+                && member.replaces.is_none()
+                && observed.current_for.is_some()
+                && !observed.is_disk_full
+        };
+        let voters = policy.members.iter().filter(|member| !member.learner).collect();
+        Self { policy, voters, candidates: policy.members.iter().filter(is_fit).collect() }
+    }
+
+    pub(super) fn due_move(&self) -> Option<VoteMove> {
+        self.shrink().or_else(|| self.grow()).or_else(|| self.relieve()).or_else(|| self.spread())
+    }
+
+    /// Returns the learners that get a vote, unless the silent voters return.
+    pub(super) fn needed_learners(&self) -> Vec<NodeId> {
+        let mut needed = self.additional_voters();
+        for _ in self.voters.iter().filter(|voter| !self.stays(voter)) {
+            needed.extend(self.best_candidate(&needed, |_| true));
+        }
+        sorted_ids(needed)
+    }
+
+    fn shrink(&self) -> Option<VoteMove> {
+        let mut kept = self.voters.clone();
+        let mut demoted = Vec::new();
+        while kept.len() > self.policy.members.target_voters().max(1) {
+            let voter = self.least_useful(&kept)?;
+            kept.retain(|it| it.id != voter.id);
+            demoted.push(voter);
+        }
+        (!demoted.is_empty()).then(|| VoteMove::new([], demoted))
+    }
+
+    fn grow(&self) -> Option<VoteMove> {
+        let promoted = self.additional_voters();
+        (!promoted.is_empty()).then(|| VoteMove::new(promoted, []))
+    }
+
+    fn additional_voters(&self) -> Vec<&'a Member> {
+        let target = self.policy.members.target_voters();
+        let mut promoted = Vec::new();
+        while self.voters.len() + promoted.len() < target
+            && let Some(learner) = self.best_candidate(&promoted, |it| self.is_reliable(it))
+        {
+            promoted.push(learner);
+        }
+        // An even number tolerates no more failures than the odd one below it, and has more voters
+        // that can fail.
+        let count = self.voters.len() + promoted.len();
+        if count < target && count.is_multiple_of(2) {
+            promoted.pop();
+        }
+        promoted
+    }
+
+    /// Moves the vote of a voter that does not want it, or stays silent.
+    fn relieve(&self) -> Option<VoteMove> {
+        let min_absence = self.policy.settings.election * SILENT_TIMEOUTS;
+        let absence = |voter: &Member| self.policy.observed(voter).absence;
+        let is_due = |it: &&Member| !it.candidacy.is_willing() || absence(it) >= Some(min_absence);
+        // The leader gives up its vote first if another voter stays, and last otherwise.
+        let has_successor = self.voters.iter().any(|voter| self.stays(voter));
+        let urgency = |it: &&Member| (absence(it), (it.id == self.policy.leader) == has_successor);
+        let mut due: Vec<_> = self.voters.iter().copied().filter(is_due).collect();
+        due.sort_by_key(|voter| Reverse(urgency(voter)));
+        due.into_iter().find_map(|voter| {
+            // Any learner is better than a voter that does not return.
+            let is_gone = voter.candidacy.is_closing
+                || absence(voter) >= Some(self.policy.settings.election * STALL_TIMEOUTS);
+            let is_eligible = |it: &Member| is_gone || self.is_reliable(it);
+            Some(VoteMove::new([self.best_candidate(&[], is_eligible)?], [voter]))
+        })
+    }
+
+    fn spread(&self) -> Option<VoteMove> {
+        let voter = self.least_useful(&self.voters).filter(|voter| self.stays(voter))?;
+        let learner = self.best_candidate(&[], |it| self.is_stable(it))?;
+        let is_better =
+            count_in_zone(&self.voters, learner) + 1 < count_in_zone(&self.voters, voter);
+        is_better.then(|| VoteMove::new([learner], [voter]))
+    }
+
+    /// Returns the next learner to promote after the `chosen` ones.
+    fn best_candidate(
+        &self,
+        chosen: &[&Member],
+        is_eligible: impl Fn(&Member) -> bool,
+    ) -> Option<&'a Member> {
+        let staying = self.voters.iter().filter(|voter| self.stays(voter));
+        let voters: Vec<_> = staying.chain(chosen).copied().collect();
+        let is_free =
+            |it: &&Member| is_eligible(it) && chosen.iter().all(|other| other.id != it.id);
+        self.candidates.iter().copied().filter(is_free).min_by_key(|learner| {
+            let observed = self.policy.observed(learner);
+            let may_be_down = observed.silence > Some(self.policy.settings.election / 3);
+            (
+                may_be_down,
+                count_in_zone(&voters, learner),
+                observed.failures,
+                Reverse(observed.current_for),
+            )
+        })
+    }
+
+    fn least_useful(&self, voters: &[&'a Member]) -> Option<&'a Member> {
+        voters.iter().copied().min_by_key(|voter| {
+            let crowd = Reverse(count_in_zone(voters, voter));
+            (self.stays(voter), crowd, voter.promoted_at, voter.id == self.policy.leader)
+        })
+    }
+
+    fn stays(&self, voter: &Member) -> bool {
+        voter.candidacy.is_willing() && self.policy.observed(voter).absence.is_none()
+    }
+
+    /// Returns whether a learner may get a vote that the cluster needs.
+    ///
+    /// The first failure has no probation, and the probation stops growing at the fourth one.
+    fn is_reliable(&self, learner: &Member) -> bool {
+        let repeats = self.policy.observed(learner).failures.checked_sub(2);
+        repeats.is_none_or(|repeats| self.has_passed_probation(learner, repeats.min(2)))
+    }
+
+    /// Returns whether a learner may get the vote of a voter that works.
+    fn is_stable(&self, learner: &Member) -> bool {
+        self.has_passed_probation(learner, self.policy.observed(learner).failures)
+    }
+
+    fn has_passed_probation(&self, learner: &Member, failures: u32) -> bool {
+        let delay = self.policy.settings.promotion_delay.max(self.policy.settings.election);
+        let probation = delay.saturating_mul(4_u32.saturating_pow(failures));
+        self.policy.observed(learner).current_for >= Some(probation)
+    }
+}
+
+/// Returns the number of `voters` in the zone of `member`.
+fn count_in_zone(voters: &[&Member], member: &Member) -> usize {
+    voters.iter().filter(|voter| voter.candidacy.zone == member.candidacy.zone).count()
+}
+
+fn sorted_ids<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<NodeId> {
+    let mut ids: Vec<_> = members.into_iter().map(|member| member.id).collect();
+    ids.sort_unstable();
+    ids
+}

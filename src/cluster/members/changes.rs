@@ -1,0 +1,287 @@
+//! The leader carries out the pending change of the members, or refuses it.
+//!
+//! `state_machine/members/change.rs` describes the entries of a change. The leader proposes each of
+//! them only after it has applied the one before, and an entry of its own term. It therefore always
+//! decides on the current state.
+//!
+//! A member counts as reachable if it has acknowledged the entry with the request. Older signs of
+//! life would not do: the member may have stopped just before the request.
+
+use std::time::Duration;
+
+use super::hello::greet;
+use super::plan::{Purpose, SecretSeed};
+use crate::base::ids::{Index, NodeId};
+use crate::base::time::Instant;
+use crate::cluster::consensus::Consensus;
+use crate::cluster::io::Response;
+use crate::cluster::replication::Replica;
+use crate::cluster::replication::{Context, ServingState};
+use crate::requests::{PendingWrites, WriteOwner};
+use crate::state_machine::{
+    Command, CommandResponse, MemberChange, MemberRejection, PendingChange, StateMachine,
+};
+
+/// How many election timeouts the leader waits before it refuses a change.
+const CHANGE_TIMEOUTS: u32 = 2;
+
+/// The leader's work on the pending change.
+#[derive(Debug)]
+pub struct ChangeCoordinator {
+    /// The source of the secrets of removals.
+    seed: SecretSeed,
+    /// Whether a request of this node itself is pending.
+    is_requesting: bool,
+    /// The pause after the last request, and its end.
+    pause: Duration,
+    retry_at: Instant,
+    attempt: Option<ChangeAttempt>,
+}
+
+/// The attempt of one leader in one term to carry out one request.
+#[derive(Debug)]
+struct ChangeAttempt {
+    requested_at: Index,
+    deadline: Instant,
+    /// The index of the last entry that the leader has proposed for the change.
+    proposed: Index,
+    /// The trial of a new address.
+    trial: Option<AddressTrial>,
+}
+
+#[derive(Debug)]
+struct AddressTrial {
+    member: NodeId,
+    /// The first round of hellos that went to the new address.
+    round: u64,
+    last_hello_at: Instant,
+    has_replied: bool,
+}
+
+impl ChangeCoordinator {
+    pub fn new(seed: SecretSeed) -> Self {
+        let (pause, retry_at) = Default::default();
+        Self { seed, is_requesting: false, pause, retry_at, attempt: None }
+    }
+
+    /// Requests a change or a raise for this leader, unless its last request is still pending.
+    ///
+    /// The leader therefore accepts no node during its raise.
+    pub fn request(&mut self, cx: &mut Context, writes: &mut PendingWrites, command: &Command) {
+        if self.is_requesting || cx.now < self.retry_at {
+            return;
+        }
+        self.is_requesting = writes.push_internal(cx, WriteOwner::MemberChange, command.encode());
+        if let Command::ChangeMembers(change) = command
+            && self.is_requesting
+        {
+            report_request(cx, change);
+        }
+    }
+
+    /// Handles the response to the request. Each refusal in a row doubles the pause after it.
+    pub fn on_response(&mut self, cx: &Context, response: &Response) {
+        self.pause = match response {
+            Response::Applied(CommandResponse::Rejected(_)) => {
+                (self.pause * 2).clamp(cx.settings.tick, cx.settings.election * CHANGE_TIMEOUTS)
+            }
+            _ => Duration::ZERO,
+        };
+        self.is_requesting = false;
+        self.retry_at = cx.now.after(self.pause);
+    }
+
+    pub fn end_attempt(&mut self, cx: &mut Context) {
+        if self.attempt.take().is_some() && cx.peers.trial.take().is_some() {
+            cx.publish_peers();
+        }
+    }
+
+    /// Handles the reply of a member, with its bound incarnation, to a hello of `round`.
+    pub(super) fn on_reply(&mut self, from: NodeId, round: u64) {
+        if let Some(trial) = self.attempt.as_mut().and_then(|attempt| attempt.trial.as_mut()) {
+            trial.has_replied |= trial.member == from && round >= trial.round;
+        }
+    }
+}
+
+/// The next thing that the leader does about a change.
+enum ChangeAction {
+    /// Waits, and refuses the change for this reason at the deadline.
+    Wait(MemberRejection),
+    Refuse(MemberRejection),
+    /// Transfers the leadership to this member, which then continues.
+    HandOver(NodeId),
+    TryAddress(String),
+    Configure,
+    Finish,
+}
+
+/// Takes the steps of the pending change on the leader.
+pub struct ChangeHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    consensus: &'a mut Consensus,
+    changes: &'a mut ChangeCoordinator,
+}
+
+impl<'a> ChangeHandler<'a> {
+    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, .. } = node;
+        let Replica { consensus, changes, .. } = replica;
+        Self { cx, machine, consensus, changes }
+    }
+
+    /// Takes the next step of the pending change, if this member leads.
+    pub fn advance(&mut self) {
+        let pending = self.machine.members().pending().filter(|_| self.cx.is_leader());
+        let Some(pending) = pending.cloned() else { return self.changes.end_attempt(self.cx) };
+        let requested_at = pending.requested_at;
+        if self.changes.attempt.as_ref().is_some_and(|it| it.requested_at != requested_at) {
+            self.changes.end_attempt(self.cx);
+        }
+        let deadline = self.cx.now.after(self.cx.settings.election * CHANGE_TIMEOUTS);
+        let first = ChangeAttempt { requested_at, deadline, proposed: requested_at, trial: None };
+        let attempt = self.changes.attempt.get_or_insert(first);
+        let (applied, term) = self.machine.applied();
+        // Consensus leaves a joint configuration by itself.
+        let is_joint = !self.machine.conf().voters_outgoing.is_empty();
+        if applied < attempt.proposed || term != self.cx.role.term || is_joint {
+            return;
+        }
+        // The only voter must not give up after its successor has become the second one.
+        let has_begun =
+            pending.change.promoted().iter().any(|id| self.machine.conf().is_voter(*id));
+        let is_late = self.cx.now >= attempt.deadline && !has_begun;
+        let refusal = match self.next_action(&pending) {
+            ChangeAction::Finish => None,
+            ChangeAction::Refuse(reason) => Some(reason),
+            ChangeAction::Wait(reason) if is_late => Some(reason),
+            ChangeAction::Wait(_) => return,
+            ChangeAction::TryAddress(address) if is_late => Some(MemberRejection::NoResponse {
+                name: self.cx.peers.name(pending.member),
+                address,
+            }),
+            ChangeAction::TryAddress(address) => return self.try_address(pending.member, address),
+            ChangeAction::HandOver(_) | ChangeAction::Configure if is_late => {
+                Some(MemberRejection::TimedOut)
+            }
+            ChangeAction::HandOver(to) => return drop(self.consensus.transfer_leadership(to)),
+            ChangeAction::Configure => {
+                let is_proposed = self.consensus.propose_conf_change(&pending.steps).is_ok();
+                return self.on_step_proposed(is_proposed);
+            }
+        };
+        let secret = self.changes.seed.number(Purpose::Secret, requested_at.get());
+        let finish = Command::FinishChange { requested_at, refusal: refusal.map(Box::new), secret };
+        let is_proposed = self.consensus.propose(vec![self.cx.encode_once(&finish)]).is_ok();
+        self.on_step_proposed(is_proposed);
+    }
+
+    /// Records the index of a proposed entry. If the log has rejected it, a later call tries again.
+    fn on_step_proposed(&mut self, is_proposed: bool) {
+        if let Some(attempt) = self.changes.attempt.as_mut().filter(|_| is_proposed) {
+            attempt.proposed = self.consensus.last_index();
+        }
+    }
+
+    fn next_action(&self, pending: &PendingChange) -> ChangeAction {
+        let trial = self.changes.attempt.as_ref().and_then(|attempt| attempt.trial.as_ref());
+        if pending.is_configured || trial.is_some_and(|trial| trial.has_replied) {
+            return ChangeAction::Finish;
+        }
+        let own = self.cx.identity.node;
+        let conf = self.machine.conf();
+        let subject = pending.member;
+        let is_reachable = |id: &NodeId| self.consensus.acknowledged(*id).0 >= pending.requested_at;
+        let mut voters = pending.voters(conf);
+        let quorum = voters.len() / 2 + 1;
+        // While the leader tries a new address, it does not reach the member at the old one.
+        if matches!(pending.change, MemberChange::CheckStop { .. } | MemberChange::Move { .. }) {
+            voters.retain(|id| *id != subject);
+        }
+        if voters.len() < quorum {
+            return ChangeAction::Refuse(MemberRejection::Indispensable(
+                self.cx.peers.name(subject),
+            ));
+        }
+        if let Some(&id) = pending.change.promoted().iter().find(|id| !is_reachable(id)) {
+            return self.await_learner(pending, id);
+        }
+        let (reachable, missing): (Vec<_>, Vec<_>) = voters.iter().copied().partition(is_reachable);
+        if reachable.len() < quorum {
+            let hoped_for = missing.iter().filter(|id| !self.cx.peers.is_lost(**id)).count();
+            let names = missing.into_iter().map(|id| self.cx.peers.name(id));
+            let reason = MemberRejection::NoQuorum(names.collect());
+            let is_hopeless = reachable.len() + hoped_for < quorum;
+            return if is_hopeless {
+                ChangeAction::Refuse(reason)
+            } else {
+                ChangeAction::Wait(reason)
+            };
+        }
+        match &pending.change {
+            MemberChange::CheckStop { .. } => ChangeAction::Finish,
+            _ if !voters.contains(&own) => {
+                let successors = reachable.into_iter().filter(|id| conf.voters.contains(id));
+                let members = self.machine.members();
+                let best = successors
+                    .max_by_key(|id| (members.is_willing(*id), self.consensus.acknowledged(*id)));
+                best.map_or(ChangeAction::Wait(MemberRejection::TimedOut), ChangeAction::HandOver)
+            }
+            MemberChange::Move { address, .. } => ChangeAction::TryAddress(address.clone()),
+            _ => ChangeAction::Configure,
+        }
+    }
+
+    /// Waits for a learner, unless it has fallen silent and the leader can choose another one.
+    fn await_learner(&self, pending: &PendingChange, id: NodeId) -> ChangeAction {
+        let reason = MemberRejection::NotCaughtUp(self.cx.peers.name(id));
+        let absence = self.cx.peers.by_id.get(&id).map(|peer| peer.absence);
+        match pending.change {
+            MemberChange::MoveVotes { .. } if absence > Some(self.cx.settings.election / 2) => {
+                ChangeAction::Refuse(reason)
+            }
+            _ => ChangeAction::Wait(reason),
+        }
+    }
+
+    /// Sends all messages for a member to a new address, and asks it for a reply.
+    fn try_address(&mut self, member: NodeId, address: String) {
+        let attempt = self.changes.attempt.as_mut().expect("a trial is part of an attempt");
+        let now = self.cx.now;
+        match &mut attempt.trial {
+            Some(trial) if now.since(trial.last_hello_at) < self.cx.settings.heartbeat => return,
+            Some(trial) => trial.last_hello_at = now,
+            None => {
+                self.cx.peers.trial_count += 1;
+                let round = self.cx.peers.trial_count;
+                attempt.trial =
+                    Some(AddressTrial { member, round, last_hello_at: now, has_replied: false });
+                self.cx.peers.trial = Some((member, address));
+                self.cx.publish_peers();
+            }
+        }
+        greet(self.cx, self.consensus, member);
+    }
+}
+
+fn report_request(cx: &Context, change: &MemberChange) {
+    let names = |ids: &[NodeId]| Vec::from_iter(ids.iter().map(|id| cx.peers.name(*id))).join(", ");
+    match *change {
+        MemberChange::MoveVotes { .. } => {
+            let promoted = names(change.promoted());
+            let demoted = names(change.demoted());
+            cx.report(move |cluster, member| {
+                tracing::info!(%cluster, member, promoted, demoted, "changing the voters");
+            });
+        }
+        MemberChange::Evict { id } => {
+            let peer = cx.peers.name(id);
+            cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, peer, %id, "removing a member that stays silent");
+            });
+        }
+        _ => {}
+    }
+}

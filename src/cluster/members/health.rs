@@ -1,0 +1,346 @@
+//! What the leader observes about each member.
+//!
+//! The [`Autopilot`] derives changes of the members from these observations. The leader also
+//! reports them to all members, which need them to list the members, to continue as the next
+//! leader, and to recognize an old copy of a data directory while the leader is down.
+
+use std::time::Duration;
+
+use super::admission::{Admission, ReplicaEnd};
+use super::changes::ChangeCoordinator;
+use super::report::{MemberProgress, ProgressReport};
+use super::upgrade::due_raise;
+use crate::base::ids::{Index, NodeId};
+use crate::base::time::{Instant, nanos};
+use crate::base::vec_map::VecMap;
+use crate::cluster::consensus::Consensus;
+use crate::cluster::envelope::EnvelopeBody;
+use crate::cluster::members::autopilot::{Autopilot, AutopilotSettings, MemberObservation};
+use crate::cluster::replication::Replica;
+use crate::cluster::replication::disk::{DiskRoom, DiskState, peer_room};
+use crate::cluster::replication::{Context, ServingState};
+use crate::requests::PendingWrites;
+use crate::state_machine::{Command, Member, Membership, StateMachine};
+
+/// The number of reports in each election timeout.
+const REPORTS_PER_TIMEOUT: u32 = 4;
+
+/// A learner that lacks at most this many entries has caught up.
+const MAX_PROMOTION_LAG: u64 = 1_024;
+
+/// How long the failures of a member count after its last one.
+const FAILURE_MEMORY: Duration = Duration::from_secs(3_600);
+
+/// The health of the members, as far as this one knows it.
+#[derive(Debug, Default)]
+pub struct MemberHealth {
+    /// The last report of any leader, including this member.
+    last_report: ProgressReport,
+    awaits_other_cluster: bool,
+    next_report_at: Instant,
+    /// The version of the list at the last tick of this leader, and the first tick that had it.
+    reported: (Index, Instant),
+    /// The voters at the last tick.
+    voters: Vec<NodeId>,
+    /// How often each member has lost its vote by silence, and when it last has.
+    failures: VecMap<NodeId, (u32, Instant)>,
+    learners: VecMap<NodeId, LearnerRound>,
+    /// When this member first saw each unused invitation, by member and index.
+    invitations: VecMap<(NodeId, Index), Instant>,
+    /// The number of voters that was last compared with the setting.
+    compared_voters: usize,
+}
+
+/// The progress of a learner, in rounds (Ongaro's dissertation, section 4.2.1).
+///
+/// A round ends when the learner has nearly all entries that were committed at its start. The
+/// learner keeps up if a round takes less than an election timeout. A fixed limit of its lag would
+/// never be met under a high load.
+#[derive(Debug)]
+struct LearnerRound {
+    target: Index,
+    began: Instant,
+    /// Since when all rounds have been short.
+    keeps_up_since: Option<Instant>,
+    /// What the learner had acknowledged at the start of the round.
+    acknowledged: Index,
+    measured_since: Instant,
+}
+
+impl LearnerRound {
+    fn new(target: Index, now: Instant) -> Self {
+        let acknowledged = Index::default();
+        Self { target, began: now, keeps_up_since: None, acknowledged, measured_since: now }
+    }
+
+    fn update(&mut self, cx: &Context, id: NodeId, acknowledged: Index, commit: Index) {
+        let is_short = cx.is_responding(id) && cx.now.since(self.began) < cx.settings.election;
+        self.keeps_up_since = self.keeps_up_since.filter(|_| is_short);
+        // A learner without a snapshot, or with a hanging disk, responds but acknowledges nothing.
+        let max_lag = if acknowledged > self.acknowledged { MAX_PROMOTION_LAG } else { 0 };
+        if self.target.get().saturating_sub(acknowledged.get()) <= max_lag {
+            self.target = commit;
+            self.began = cx.now;
+            self.acknowledged = acknowledged;
+            self.keeps_up_since = self.keeps_up_since.or(is_short.then_some(cx.now));
+        }
+    }
+}
+
+impl MemberHealth {
+    pub fn on_leader_changed(&mut self) {
+        self.learners.clear();
+        self.next_report_at = Instant::default();
+    }
+
+    /// Returns whether this leader has had a tick to tell the others about the current list.
+    pub fn has_reported(&self, cx: &Context, members: &Membership) -> bool {
+        let (version, since) = self.reported;
+        version == members.version() && cx.now.since(since) >= cx.settings.tick
+    }
+
+    /// Warns if the cluster has another number of voters than the setting of this node.
+    pub fn compare_target_voters(&mut self, cx: &Context, members: &Membership) {
+        let voters = members.target_voters();
+        let setting = cx.settings.voters;
+        if std::mem::replace(&mut self.compared_voters, voters) != voters
+            && ![0, setting].contains(&voters)
+            && cx.settings.autopilot
+        {
+            cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, voters, setting,
+                    "ignored the setting voters: set_voters changes the value of the cluster"
+                );
+            });
+        }
+    }
+
+    /// Returns the policy of this leader, with its current observations.
+    fn autopilot<'a>(&self, cx: &Context, members: &'a Membership) -> Autopilot<'a> {
+        let age = |at| cx.now.since(at);
+        let election = cx.settings.election;
+        let observe = |&Member { id, invited_at, .. }: &Member| {
+            let peer = cx.peers.by_id.get(&id)?;
+            let round = self.learners.get(&id);
+            let observation = MemberObservation {
+                silence: peer.last_heard.map(age).filter(|age| *age < election),
+                absence: peer.lost_for(cx.settings.tick),
+                current_for: round.and_then(|round| round.keeps_up_since).map(age),
+                is_unmeasured: round.is_none_or(|round| age(round.measured_since) < election)
+                    && peer.absence < election,
+                is_disk_full: peer_room(cx, id) < DiskRoom::Data,
+                failures: self.failures.get(&id).map_or(0, |(count, _)| *count),
+                invited_for: self.invitations.get(&(id, invited_at)).copied().map(age),
+            };
+            Some((id, observation))
+        };
+        Autopilot {
+            settings: AutopilotSettings {
+                is_enabled: cx.settings.autopilot,
+                election,
+                promotion_delay: cx.settings.promotion_delay,
+                remove_after: cx.settings.remove_after,
+                invitation_ttl: cx.settings.invitation_ttl,
+            },
+            members,
+            leader: cx.identity.node,
+            observations: members.iter().filter_map(observe).collect(),
+            awaits_other_cluster: self.awaits_other_cluster,
+        }
+    }
+
+    /// Returns the current measurements of this leader, or else the last report of a leader.
+    pub fn report(
+        &self,
+        cx: &Context,
+        members: &Membership,
+        consensus: &Consensus,
+        disk: &DiskState,
+    ) -> ProgressReport {
+        if !cx.is_leader() {
+            return self.last_report.clone();
+        }
+        let commit = consensus.status().commit;
+        let delays = self.autopilot(cx, members).promotion_delays();
+        let progress = |member: &Member| {
+            let peer = cx.peers.by_id.get(&member.id)?;
+            let acknowledged = peer.acknowledged.max(consensus.acknowledged(member.id));
+            let is_known = acknowledged.0.get() > 0;
+            let is_leader = member.id == cx.identity.node;
+            let last_heard = if is_leader { Some(cx.now) } else { peer.last_heard };
+            let progress = MemberProgress {
+                acknowledged,
+                lag: is_known.then(|| commit.get().saturating_sub(acknowledged.0.get())),
+                silence: last_heard.map(|at| nanos(cx.now.since(at))),
+                promotion_delay: delays.get(&member.id).copied(),
+                absence: if is_leader { 0 } else { nanos(peer.absence) },
+                is_disk_full: if is_leader {
+                    disk.is_full()
+                } else {
+                    peer_room(cx, member.id) < DiskRoom::Data
+                },
+            };
+            Some((member.id, progress))
+        };
+        let version = members.version();
+        ProgressReport { version, members: members.iter().filter_map(progress).collect() }
+    }
+}
+
+/// Observes the members, and requests the changes that the policy finds due.
+pub struct HealthHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    disk: &'a DiskState,
+    writes: &'a mut PendingWrites,
+    consensus: &'a Consensus,
+    health: &'a mut MemberHealth,
+    changes: &'a mut ChangeCoordinator,
+    admission: &'a mut Admission,
+}
+
+impl<'a> HealthHandler<'a> {
+    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, disk, writes, .. } = node;
+        let Replica { consensus, health, changes, admission, .. } = replica;
+        Self { cx, machine, disk, writes, consensus, health, changes, admission }
+    }
+
+    /// Runs once per tick. See [`Autopilot::awaits_other_cluster`].
+    pub fn tick(&mut self, awaits_other_cluster: bool) {
+        self.health.awaits_other_cluster = awaits_other_cluster;
+        if self.cx.is_leader() {
+            self.watch_members();
+        } else {
+            self.cx.peers.clear_reports();
+        }
+        self.note_invitations();
+        self.count_failures();
+    }
+
+    /// Measures the members, acts on the result and reports it.
+    fn watch_members(&mut self) {
+        self.count_silent_ticks();
+        self.measure_learners();
+        if let Some(change) = self.health.autopilot(self.cx, self.machine.members()).next_change() {
+            self.changes.request(self.cx, self.writes, &Command::ChangeMembers(Box::new(change)));
+        }
+        if let Some(raise) = due_raise(self.cx, self.machine) {
+            self.changes.request(self.cx, self.writes, &raise);
+        }
+        // New standbys and closing voters wait for a report about the current list.
+        let members = self.machine.members();
+        let is_new = self.health.reported.0 != members.version();
+        if is_new {
+            self.health.reported = (members.version(), self.cx.now);
+        }
+        let is_awaited = is_new && members.iter().any(|member| member.is_standby);
+        if (is_awaited || self.cx.now >= self.health.next_report_at) && members.len() > 1 {
+            let interval = self.cx.settings.election / REPORTS_PER_TIMEOUT;
+            self.health.next_report_at = self.cx.now.after(interval);
+            note_acknowledged(self.cx, self.consensus);
+            let Self { cx, consensus, disk, health, .. } = self;
+            health.last_report = health.report(cx, members, consensus, disk);
+            let report = EnvelopeBody::Progress(health.last_report.clone());
+            self.cx.peers.others().into_iter().for_each(|id| self.cx.send(id, &report));
+        }
+    }
+
+    /// Counts how long the other members have been silent, and reports changes.
+    fn count_silent_ticks(&mut self) {
+        let settings = &self.cx.settings;
+        let ticks = settings.election.as_nanos() / settings.tick.as_nanos().max(1);
+        let max_silent = u32::try_from(ticks).expect("consensus limits the ticks");
+        let tick = settings.tick;
+        for peer in self.consensus.status().peers {
+            if let Some(known) = self.cx.peers.by_id.get_mut(&peer.id) {
+                known.absence = known.absence.saturating_add(tick);
+            }
+            if !self.cx.peers.count_tick(peer.id, peer.is_active, max_silent) {
+                continue;
+            }
+            let is_lost = self.cx.peers.is_lost(peer.id);
+            let peer = self.cx.peers.name(peer.id);
+            self.cx.report(move |cluster, member| {
+                if is_lost {
+                    tracing::info!(
+                        %cluster, member, peer, "a member no longer responds to the leader"
+                    );
+                } else {
+                    tracing::info!(%cluster, member, peer, "a member responds to the leader again");
+                }
+            });
+        }
+    }
+
+    fn measure_learners(&mut self) {
+        let learners = &self.machine.conf().learners;
+        let commit = self.machine.applied().0;
+        self.health.learners.retain(|id, _| learners.contains(id));
+        for &id in learners {
+            let first = || LearnerRound::new(commit, self.cx.now);
+            let round = self.health.learners.get_or_insert_with(id, first);
+            round.update(self.cx, id, self.consensus.acknowledged(id).0, commit);
+        }
+    }
+
+    /// Counts a failure for each voter that has become a standby while it was silent.
+    ///
+    /// All members count, so that a new leader knows the replicas that flap.
+    fn count_failures(&mut self) {
+        let Self { cx, health, machine, .. } = self;
+        let members = machine.members();
+        let is_recent = |at| cx.now.since(at) < FAILURE_MEMORY;
+        health.failures.retain(|id, (_, at)| members.get(*id).is_some() && is_recent(*at));
+        for member in health.voters.iter().filter_map(|id| members.get(*id)) {
+            let peer = cx.peers.by_id.get(&member.id);
+            let is_silent = peer.is_some_and(|it| it.is_lost || it.absence >= cx.settings.election);
+            if member.is_standby && member.candidacy.is_willing() && is_silent {
+                let (count, at) = health.failures.get_or_insert_with(member.id, Default::default);
+                *count = count.saturating_add(1);
+                *at = cx.now;
+            }
+        }
+        health.voters = members.iter().filter(|it| !it.learner).map(|it| it.id).collect();
+    }
+
+    /// Starts the clock of new invitations. All members do, so that a new leader continues it.
+    fn note_invitations(&mut self) {
+        // The invitations of a founder never expire, because a late replica cannot ask for another.
+        let is_unused = |it: &&Member| it.incarnation.is_none() && it.invited_at.get() > 0;
+        let unused = self.machine.members().iter().filter(is_unused);
+        let seen = |member: &Member| {
+            let key = (member.id, member.invited_at);
+            (key, self.health.invitations.get(&key).copied().unwrap_or(self.cx.now))
+        };
+        self.health.invitations = unused.map(seen).collect();
+    }
+
+    pub fn on_progress(&mut self, from: NodeId, report: ProgressReport) {
+        if self.cx.role.leader != Some(from) {
+            return;
+        }
+        for (id, progress) in report.members.iter() {
+            if let Some(peer) = self.cx.peers.by_id.get_mut(id) {
+                peer.acknowledged = peer.acknowledged.max(progress.acknowledged);
+                peer.absence = Duration::from_nanos(progress.absence);
+            }
+        }
+        let own = report.members.get(&self.cx.identity.node).map(|own| own.acknowledged);
+        if own.is_some_and(|(index, term)| !self.consensus.reaches(index, term)) {
+            self.admission.end(ReplicaEnd::Outdated);
+        }
+        self.health.last_report = report;
+        self.cx.leader_heard_at = Some(self.cx.now);
+    }
+}
+
+/// Records how far each member has acknowledged committed entries, if this member leads.
+pub(super) fn note_acknowledged(cx: &mut Context, consensus: &Consensus) {
+    if cx.is_leader() {
+        for (id, peer) in cx.peers.by_id.iter_mut() {
+            peer.acknowledged = peer.acknowledged.max(consensus.acknowledged(*id));
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Hellos: the only messages that nodes exchange before they trust each other.
+//!
+//! A node sends hellos to all members while it is not admitted, and while it hears nothing from a
+//! leader. The leader sends them to silent members. A healthy cluster therefore sends none.
+//!
+//! ```text
+//!   c ── hello: boot 8, at 10.0.0.9, my view ─────────────────────────────► a
+//!   c ◄─ hello: my view; reply to boot 8: welcome, you acknowledged 4,711 ── a
+//! ```
+//!
+//! Each side adopts the other's view if it is newer, so a member that has missed changes finds the
+//! current leader. The reply goes to the address that the hello names. A member that has moved is
+//! therefore admitted only if it is reachable there.
+//!
+//! All this holds between members. `strangers.rs` describes the hellos of other nodes.
+
+use super::admission::{Admission, ReplicaEnd};
+use super::changes::ChangeCoordinator;
+use super::health::note_acknowledged;
+use super::strangers::{reject_stranger, verify_sender};
+use super::upgrade::learn_format;
+use crate::base::codec::impl_encode;
+use crate::base::format::{Format, FormatRange};
+use crate::base::ids::{BootId, Incarnation, Index, NodeId, Term};
+use crate::base::members::{ClusterView, fits};
+use crate::cluster::consensus::Consensus;
+use crate::cluster::envelope::{Envelope, EnvelopeBody};
+use crate::cluster::replication::Replica;
+use crate::cluster::replication::{Context, ServingState};
+use crate::state_machine::StateMachine;
+
+/// The introduction of a node. The envelope contains its id and its incarnation.
+///
+/// The rejection of a stranger has the incarnation 0, and only a name, an address and a reply.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Hello {
+    pub name: String,
+    pub address: String,
+    /// Whether `address` is from its configuration, and its boot is not announced yet.
+    pub claims_address: bool,
+    pub boot: BootId,
+    /// A number that the reply repeats. It proves that the reply is not older than the number.
+    pub round: u64,
+    /// Whether it has a state of the cluster.
+    pub has_state: bool,
+    /// The format of that state, and those that its program supports.
+    pub format: Format,
+    pub formats: FormatRange,
+    pub wants_reply: bool,
+    pub view: ClusterView,
+    pub reply: Option<HelloReply>,
+}
+
+impl_encode!(struct Hello {
+    name, address, claims_address, boot, round, has_state, format, formats, wants_reply, view, reply
+});
+
+impl Hello {
+    pub fn is_valid(&self) -> bool {
+        fits(&self.name, &self.address) && self.view.is_valid()
+    }
+}
+
+/// The reply to the hello of this boot and round.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HelloReply {
+    pub boot: BootId,
+    pub round: u64,
+    pub verdict: Verdict,
+}
+
+impl_encode!(struct HelloReply { boot, round, verdict });
+
+/// What a member knows about the node that has introduced itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The member cannot tell yet.
+    Unknown,
+    /// The node is the member, if its log contains the entry that the member has acknowledged.
+    Welcome { acknowledged: (Index, Term), is_from_leader: bool },
+    /// The data directory has been opened more often than the node knows.
+    Outdated,
+    Removed {
+        /// Whether the replica may join as a new member without an operator.
+        may_return: bool,
+    },
+}
+
+impl Verdict {
+    /// Returns whether the verdict may go to a stranger, because it reveals nothing.
+    fn is_rejection(&self) -> bool {
+        matches!(self, Self::Outdated | Self::Removed { .. })
+    }
+}
+
+impl_encode!(enum Verdict {
+    1: Unknown,
+    2: Welcome { acknowledged, is_from_leader },
+    3: Outdated,
+    4: Removed { may_return },
+});
+
+/// Sends hellos, and handles the hellos of other nodes.
+pub struct HelloHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    consensus: &'a mut Consensus,
+    admission: &'a mut Admission,
+    changes: &'a mut ChangeCoordinator,
+}
+
+impl<'a> HelloHandler<'a> {
+    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, .. } = node;
+        let Replica { consensus, admission, changes, .. } = replica;
+        Self { cx, machine, consensus, admission, changes }
+    }
+
+    pub fn tick(&mut self) {
+        let settings = &self.cx.settings;
+        // A member that has left the configuration learns from a reply when it may stop.
+        let is_leaving = !self.machine.conf().contains(self.cx.identity.node);
+        let is_urgent = is_leaving || !self.admission.is_admitted();
+        let interval = if is_urgent { settings.retry_interval() } else { settings.election };
+        if self.cx.now.since(self.admission.last_hello_at) < interval {
+            return;
+        }
+        if is_urgent || !self.cx.has_contact() {
+            return self.greet_all();
+        }
+        for id in self.cx.peers.others() {
+            if self.cx.peers.is_lost(id) {
+                self.admission.last_hello_at = self.cx.now;
+                greet(self.cx, self.consensus, id);
+            }
+        }
+    }
+
+    pub fn greet_all(&mut self) {
+        self.admission.last_hello_at = self.cx.now;
+        self.cx.peers.others().into_iter().for_each(|id| greet(self.cx, self.consensus, id));
+    }
+
+    pub fn on_hello(&mut self, envelope: &Envelope, mut hello: Hello) {
+        let from = envelope.from;
+        let incarnation = envelope.from_incarnation;
+        let reply = hello.reply.take();
+        let is_reply = reply.is_some();
+        let own = (self.cx.identity.node, self.cx.identity.boot);
+        let reply = reply.filter(|reply| (envelope.to, reply.boot) == own);
+        let is_verified =
+            verify_sender(self.cx, self.machine.members(), from, &hello, reply.is_some());
+        let reply = reply.filter(|_| is_verified);
+        if incarnation == Incarnation::default() {
+            let rejection = reply.filter(|reply| reply.verdict.is_rejection());
+            rejection.into_iter().for_each(|it| self.on_reply(from, &it));
+            return;
+        }
+        let is_genuine = is_verified || self.cx.peers.is_genuine_offer(&hello.view);
+        let bound = self.cx.peers.by_id.get(&from).and_then(|peer| peer.incarnation);
+        if bound.is_some_and(|bound| bound != incarnation) {
+            // A directory is bound to its id before it is created, so the sender is no member.
+            self.cx.counters.dropped.identity += 1;
+            return;
+        }
+        if is_genuine && self.is_overtaken_by(&hello) {
+            self.admission.end(ReplicaEnd::Outdated);
+        } else if is_genuine {
+            self.learn_from(from, &hello);
+            // A stranger must not halt this node.
+            if is_verified && let Err(error) = learn_format(self.cx, from, &hello) {
+                self.admission.end(ReplicaEnd::Unsupported(error));
+            } else if let Some(reply) = reply {
+                self.on_reply(from, &reply);
+            }
+        }
+        if hello.wants_reply && !self.admission.has_ended() {
+            // Ask back at once, so that two nodes that start together need no second interval.
+            let asks_back = !is_reply && !self.admission.is_admitted();
+            self.reply(from, &hello, is_verified, asks_back);
+        }
+    }
+
+    fn on_reply(&mut self, from: NodeId, reply: &HelloReply) {
+        self.changes.on_reply(from, reply.round);
+        self.admission.on_verdict(self.cx, self.consensus, from, &reply.verdict);
+    }
+
+    fn reply(&mut self, from: NodeId, hello: &Hello, is_verified: bool, asks_back: bool) {
+        let verdict = self.verdict(from, hello);
+        let Hello { boot, round, .. } = *hello;
+        if !is_verified {
+            // If the view of the stranger has made it a member, its next hello is verified.
+            if verdict.is_rejection() && !self.cx.peers.is_member(from) {
+                let reply = HelloReply { boot, round, verdict };
+                reject_stranger(self.cx, self.machine.members(), from, hello, reply);
+            }
+            return;
+        }
+        // The rejection must reach a node at another address, but a stray node must not divert the
+        // messages of a running member.
+        if verdict == Verdict::Outdated && !self.cx.is_responding(from) {
+            self.cx.set_detour(from, Some(&hello.address));
+        }
+        let reply = Some(HelloReply { boot, round, verdict });
+        send_hello(self.cx, self.consensus, from, asks_back, reply);
+    }
+
+    /// Returns whether this member leads alone, but its cluster has grown without it.
+    ///
+    /// The only voter has decided on every id. It needs no confirmation when it starts, so only an
+    /// unknown id reveals that its directory is a copy from before the cluster grew.
+    fn is_overtaken_by(&self, hello: &Hello) -> bool {
+        let members = self.machine.members();
+        let is_unknown = |id| members.get(id).is_none() && !members.is_removed(id);
+        hello.has_state
+            && self.consensus.leads_alone()
+            && self.machine.applied().0 == self.consensus.status().commit
+            && hello.view.members.iter().any(|member| is_unknown(member.id))
+    }
+
+    /// Adopts the view of a hello if it is newer, and the address that it claims.
+    fn learn_from(&mut self, from: NodeId, hello: &Hello) {
+        // A member that hears its leader learns of all changes from it. Another member may have
+        // adopted the view of a removed one.
+        if self.cx.role.leader == Some(from) || !self.cx.has_contact() {
+            self.cx.peers.adopt(&hello.view);
+        }
+        self.cx.update_peers(self.machine.members());
+        let announced = self.machine.members().get(from).map(|it| it.boot).unwrap_or_default();
+        if !hello.boot.contradicts(announced) {
+            let is_moving = hello.claims_address && hello.boot != announced;
+            self.cx.set_detour(from, is_moving.then_some(&hello.address));
+        }
+    }
+
+    fn verdict(&mut self, id: NodeId, hello: &Hello) -> Verdict {
+        let members = self.machine.members();
+        if members.is_removed(id) {
+            return Verdict::Removed { may_return: members.may_return(id) };
+        }
+        let is_outdated = members.get(id).is_some_and(|it| hello.boot.contradicts(it.boot));
+        note_acknowledged(self.cx, self.consensus);
+        match self.cx.peers.by_id.get(&id).filter(|peer| peer.incarnation.is_some()) {
+            None => Verdict::Unknown,
+            Some(_) if is_outdated => Verdict::Outdated,
+            Some(peer) => Verdict::Welcome {
+                acknowledged: peer.acknowledged,
+                is_from_leader: self.cx.is_leader(),
+            },
+        }
+    }
+}
+
+/// Sends a hello that asks for a reply.
+pub(super) fn greet(cx: &mut Context, consensus: &Consensus, to: NodeId) {
+    send_hello(cx, consensus, to, true, None);
+}
+
+fn send_hello(
+    cx: &mut Context,
+    consensus: &Consensus,
+    to: NodeId,
+    wants_reply: bool,
+    reply: Option<HelloReply>,
+) {
+    let settings = &cx.settings;
+    let claimed = settings.address.as_ref().filter(|_| !cx.is_announced);
+    // The address of another member may lead to the one on trial. Its reply must not count.
+    let is_beside_trial = cx.peers.trial.as_ref().is_some_and(|(tried, _)| *tried != to);
+    let hello = Hello {
+        name: settings.name.clone(),
+        address: cx.own_address().to_owned(),
+        claims_address: claimed.is_some(),
+        boot: cx.identity.boot,
+        round: if is_beside_trial { 0 } else { cx.peers.trial_count },
+        has_state: consensus.has_state(),
+        format: cx.format,
+        formats: settings.formats,
+        wants_reply,
+        view: cx.peers.view_for(to),
+        reply,
+    };
+    cx.send(to, &EnvelopeBody::Hello(Box::new(hello)));
+}

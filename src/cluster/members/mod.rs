@@ -1,0 +1,61 @@
+//! The members: whether this node may take part in the cluster, and how the leader changes them.
+//!
+//! | file | content |
+//! |---|---|
+//! | `probe.rs` | the messages with which nodes find each other by address |
+//! | `plan.rs` | the identity and the first state of a new member |
+//! | `hello.rs` | members introduce themselves, and say what they know about each other |
+//! | `strangers.rs` | what the hellos of a node that is not a member can achieve |
+//! | `admission.rs` | what this node concludes from these responses |
+//! | `health.rs` | the leader observes all members for the policy in `cluster/members/autopilot/` |
+//! | `report.rs` | the leader reports its observations; whether a member is ready, or may close |
+//! | `changes.rs` | the leader carries out or refuses a requested change |
+//! | `upgrade.rs` | the leader raises the format, and this node follows it or halts |
+//!
+//! The list itself is replicated state: see `state_machine/members/mod.rs`.
+
+mod admission;
+pub mod autopilot;
+mod changes;
+mod health;
+mod hello;
+mod plan;
+mod probe;
+mod report;
+mod strangers;
+mod upgrade;
+
+pub use self::admission::{Admission, ReplicaEnd};
+pub use self::changes::{ChangeCoordinator, ChangeHandler};
+pub use self::health::{HealthHandler, MemberHealth};
+pub use self::hello::{Hello, HelloHandler};
+#[cfg(any(test, feature = "internals"))]
+pub use self::hello::{HelloReply, Verdict};
+pub use self::plan::{CreatedMember, FoundRequest, MemberPlan, OldFiles, SecretSeed};
+pub use self::probe::{
+    Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe, SearchInput, SearchMessage,
+    outdated_proof, removal_proof,
+};
+pub use self::report::{ProgressReport, ReportedMembers};
+use super::io::Input;
+use crate::error::Result;
+
+/// An event that concerns the membership of this node.
+#[derive(Debug)]
+pub enum MemberInput {
+    Search(SearchInput),
+    /// A request to found a cluster.
+    Found(FoundRequest),
+    /// The result of a `CreateMember`. After an error, no file has changed.
+    Created(Result<Box<CreatedMember>>),
+    /// The disk had no room for a member that joins. The `CreateMember` can be repeated.
+    NoRoom(String),
+    /// The mark of a `MarkOutdated` or a `MarkDiverged` is durable, or the disk could not store it.
+    Marked,
+}
+
+impl From<MemberInput> for Input {
+    fn from(input: MemberInput) -> Self {
+        Self::Member(Box::new(input))
+    }
+}

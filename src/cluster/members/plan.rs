@@ -1,0 +1,129 @@
+//! The identity and the first state of a new member.
+
+use std::path::PathBuf;
+
+use super::probe::hash;
+use crate::base::entry::{ConfState, SnapshotMetadata};
+use crate::base::ids::{BootId, ClusterId, Incarnation, Index, NodeId, Term};
+use crate::base::members::MAX_MEMBERS;
+use crate::base::vec_map::VecSet;
+use crate::cluster::io::{RequestId, SnapshotFile};
+use crate::cluster::replication::{MemberIdentity, ReplicaSettings};
+use crate::state_machine::{Genesis, Member, StateMachine};
+
+/// The random number of a boot, from which the node derives all others. It never leaves the node.
+#[derive(Clone, Copy, Debug)]
+pub struct SecretSeed(pub u64);
+
+/// What a random number is for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Purpose {
+    Boot,
+    Incarnation,
+    Member,
+    Cluster,
+    InvitedSeed,
+    Nonce,
+    Secret,
+}
+
+impl SecretSeed {
+    /// Returns the `nth` number for a purpose. It is never 0, and the hash hides the seed.
+    pub(super) fn number(self, purpose: Purpose, nth: u64) -> u64 {
+        hash(&[self.0, purpose as u64, nth], "")
+    }
+
+    /// Returns the nonce of the probes to `target` in a round of the search.
+    pub fn nonce(self, round: u64, target: &str) -> u64 {
+        hash(&[self.0, Purpose::Nonce as u64, round], target)
+    }
+
+    /// Returns the id of this boot, in a directory that has been opened `count` times.
+    pub fn boot(self, count: u32) -> BootId {
+        BootId { count, ..BootId::new(self.number(Purpose::Boot, 0)) }
+    }
+
+    /// Returns the identity of the `nth` directory that this boot creates.
+    pub fn identity(self, nth: u64) -> MemberIdentity {
+        MemberIdentity {
+            node: NodeId::new(self.number(Purpose::Member, nth)),
+            incarnation: Incarnation::new(self.number(Purpose::Incarnation, nth)),
+            boot: self.boot(1),
+        }
+    }
+}
+
+/// A call of `found`.
+#[derive(Debug)]
+pub struct FoundRequest {
+    pub request_id: RequestId,
+    pub backup: Option<PathBuf>,
+}
+
+/// The member for which the disk creates a directory.
+#[derive(Clone, Debug)]
+pub struct MemberPlan {
+    pub identity: MemberIdentity,
+    /// The first state. For a member that joins, it has only the cluster.
+    pub genesis: Genesis,
+    /// The file with the keys, leases and attributes of the first state.
+    pub backup: Option<PathBuf>,
+    pub old_files: OldFiles,
+}
+
+/// What happens to the files in the directory first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OldFiles {
+    /// There are none.
+    None,
+    /// They are of a member that has never had a state, and are deleted.
+    Discard,
+    /// They are renamed. `is_fault` tells whether they are damaged, diverged or an old copy.
+    SetAside { cluster: ClusterId, is_fault: bool },
+}
+
+/// The state in a new directory.
+#[derive(Debug)]
+pub struct CreatedMember {
+    pub machine: StateMachine,
+    pub snapshot: Option<SnapshotFile>,
+}
+
+impl MemberPlan {
+    /// Returns the plan of a founder at `address`, for the `nth` directory of this boot.
+    ///
+    /// The state has index 1 and term 1, and already contains the voter (R12).
+    pub fn founder(settings: &ReplicaSettings, address: &str, seed: SecretSeed, nth: u64) -> Self {
+        let identity = seed.identity(nth);
+        let founder = Member {
+            id: identity.node,
+            name: settings.name.clone(),
+            address: address.to_owned(),
+            incarnation: Some(identity.incarnation),
+            ..Member::default()
+        };
+        // Without the autopilot, the other replicas can join only with invitations.
+        let others: VecSet<_> =
+            settings.seeds.iter().filter(|it| !settings.autopilot && *it != address).collect();
+        let invited = (0..).zip(others).take(MAX_MEMBERS - 1).map(|(number, address)| Member {
+            id: NodeId::new(seed.number(Purpose::InvitedSeed, number)),
+            address: address.clone(),
+            learner: true,
+            ..Member::default()
+        });
+        let invited: Vec<_> = invited.collect();
+        let mut learners: Vec<_> = invited.iter().map(|member| member.id).collect();
+        learners.sort_unstable();
+        let conf = ConfState { voters: vec![founder.id], learners, ..ConfState::default() };
+        let genesis = Genesis {
+            // The other replicas may still have the previous release.
+            format: settings.formats.oldest(),
+            cluster: ClusterId::new(seed.number(Purpose::Cluster, nth)),
+            members: invited.into_iter().chain([founder]).collect(),
+            metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },
+            target_voters: settings.voters,
+            secret: seed.number(Purpose::Secret, 0),
+        };
+        Self { identity, genesis, backup: None, old_files: OldFiles::None }
+    }
+}

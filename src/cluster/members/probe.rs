@@ -1,0 +1,219 @@
+//! Probes and their answers: the only messages that go to an address instead of a member.
+//!
+//! ```text
+//!   c ── probe: I am empty ──────────────────────────────────────► seed (a follower)
+//!   c ◄─ answer: cluster 7 is open, its leader is at 10.0.0.2 ──── seed
+//!   c ── probe: let me join cluster 7 ───────────────────────────► leader
+//!   c ◄─ answer: you are member 9, and this is the view ────────── leader
+//! ```
+//!
+//! The transport proves the name or the address of each sender. An answer goes to that address, so
+//! a node that is not reachable there never learns of a cluster. It repeats the nonce of the probe,
+//! so only a node that was asked at an address can answer for it.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use sha1_smol::Sha1;
+
+use crate::base::codec::{ByteReader, Encode, checksum, decode_all, impl_encode};
+use crate::base::format::FormatRange;
+use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId};
+use crate::base::members::{ClusterView, MAX_LISTED_MEMBERS, MAX_SECRETS, fits};
+use crate::config::MIN_MESSAGE_BYTES;
+use crate::error::{Error, Result};
+
+/// The first byte in all formats. A checksum of the rest follows.
+const MAGIC: u8 = 1;
+const HEADER_BYTES: usize = 5;
+
+/// The maximum number of items in all lists of a message.
+const MAX_LIST_ITEMS: usize = 2 * MAX_LISTED_MEMBERS;
+
+/// The `cluster_token` that matches every other one.
+const ANY_TOKEN: &str = "*";
+
+/// The maximum length of the reason for a refusal, in bytes.
+pub const MAX_REASON_BYTES: usize = 12 << 10;
+
+/// The name and the address that a node claims. The transport has verified one of them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Contact {
+    pub name: String,
+    pub address: String,
+}
+
+/// What the transport reports about a search.
+#[derive(Debug)]
+pub enum SearchInput {
+    Message(Contact, Box<SearchMessage>),
+    /// An address leads to this number of nodes.
+    Resolved {
+        address: String,
+        nodes: usize,
+    },
+    /// The transport of this node and the one at an address have not accepted each other.
+    Rejected {
+        address: String,
+        reason: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SearchMessage {
+    Probe(Probe),
+    Answer(Answer),
+}
+
+/// What a node says about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeReport {
+    pub token: String,
+    /// Whether it has no data of any cluster, not even damaged data.
+    pub is_empty: bool,
+    /// Whether it has data that it cannot use.
+    pub is_healing: bool,
+    /// The cluster of its data, or 0 if it does not know one.
+    pub cluster: ClusterId,
+    pub is_open: bool,
+    /// The address of its leader, if it hears from one.
+    pub leader: Option<String>,
+    /// The member that it runs. An answer contains this only with the autopilot.
+    pub member: Option<(NodeId, (Incarnation, BootId))>,
+    /// Whether it is set never to vote, and so does not count for a new cluster.
+    pub never_votes: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Probe {
+    pub nonce: u64,
+    /// The address that the probe was sent to. It can lead to many nodes.
+    pub target: String,
+    /// The name of the member at `target`, if the sender knows the address only from its view.
+    pub expected_name: Option<String>,
+    pub sender: NodeReport,
+    pub join: Option<JoinRequest>,
+}
+
+/// Asks the leader of `cluster` for a place, for the directory that the sender will then create.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JoinRequest {
+    pub cluster: ClusterId,
+    /// The sender keeps this id, unless it is in use or an invitation has another one.
+    pub id: NodeId,
+    pub incarnation: Incarnation,
+    /// The formats that its program supports.
+    pub formats: FormatRange,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Answer {
+    /// Those of the probe.
+    pub nonce: u64,
+    pub target: String,
+    pub sender: NodeReport,
+    /// The members. A join is accepted if they contain its incarnation.
+    pub view: Option<ClusterView>,
+    /// Why the leader does not accept the join now.
+    pub refusal: Option<String>,
+    /// If the prober must end, a [`removal_proof`] or an [`outdated_proof`] with each secret.
+    pub proofs: Vec<u64>,
+}
+
+impl_encode!(enum SearchMessage { 1: Probe(probe), 2: Answer(answer) });
+impl_encode!(struct NodeReport {
+    token, is_empty, is_healing, cluster, is_open, leader, member, never_votes
+});
+impl_encode!(struct Probe { nonce, target, expected_name, sender, join });
+impl_encode!(struct JoinRequest { cluster, id, incarnation, formats });
+impl_encode!(struct Answer { nonce, target, sender, view, refusal, proofs });
+
+impl SearchMessage {
+    pub fn seal(&self) -> Bytes {
+        let mut body = BytesMut::new();
+        self.encode_to(&mut body);
+        let mut out = BytesMut::with_capacity(HEADER_BYTES + body.len());
+        out.put_u8(MAGIC);
+        out.put_u32_le(checksum(MAGIC.into(), &body));
+        out.put_slice(&body);
+        out.freeze()
+    }
+
+    /// Checks and decodes a message from outside.
+    pub fn open(from: &Contact, bytes: &Bytes) -> Result<Self> {
+        let invalid = |why: &str| Error::invalid(format!("search message rejected: {why}"));
+        if from.name.is_empty() || from.address.is_empty() || !fits(&from.name, &from.address) {
+            return Err(invalid("the name or the address of its sender is empty or too long"));
+        }
+        let header = bytes.first_chunk::<HEADER_BYTES>();
+        let Some([magic, sum @ ..]) = header.filter(|_| bytes.len() <= MIN_MESSAGE_BYTES) else {
+            let size = bytes.len();
+            return Err(invalid(&format!(
+                "{size} bytes (limit {HEADER_BYTES} to {MIN_MESSAGE_BYTES})"
+            )));
+        };
+        let body = bytes.slice(HEADER_BYTES..);
+        if *magic != MAGIC || *sum != checksum(MAGIC.into(), &body).to_le_bytes() {
+            return Err(Error::corrupt("the search message is damaged: invalid checksum"));
+        }
+        let decoded = decode_all(ByteReader::with_limits(body, MAX_LIST_ITEMS, 0), "search");
+        decoded.ok().filter(Self::is_valid).ok_or_else(|| invalid("it is malformed"))
+    }
+
+    fn is_valid(&self) -> bool {
+        match self {
+            Self::Probe(Probe { target, expected_name, sender, join, .. }) => {
+                let is_complete = |it: JoinRequest| it.id.get() != 0 && it.incarnation.get() != 0;
+                fits(expected_name.as_deref().unwrap_or_default(), target)
+                    && sender.is_valid()
+                    && join.is_none_or(is_complete)
+            }
+            Self::Answer(Answer { target, sender, view, refusal, proofs, .. }) => {
+                fits("", target)
+                    && sender.is_valid()
+                    && proofs.len() <= MAX_SECRETS
+                    && view.as_ref().is_none_or(ClusterView::is_valid)
+                    && refusal.as_ref().is_none_or(|reason| reason.len() <= MAX_REASON_BYTES)
+            }
+        }
+    }
+}
+
+/// Returns the proof that the member `id` was removed.
+///
+/// Only a node that knows `secret` can compute or check the proof, and it holds for no other id.
+pub fn removal_proof(secret: u64, id: NodeId, may_return: bool) -> u64 {
+    hash(&[secret, id.get(), may_return.into()], "removed")
+}
+
+/// Returns the proof that the log has a later boot of the member `id`. See [`removal_proof`].
+pub fn outdated_proof(secret: u64, id: NodeId, boot: BootId) -> u64 {
+    hash(&[secret, id.get(), boot.get()], "outdated")
+}
+
+/// Returns a number that does not reveal the input. It is never 0.
+pub(super) fn hash(numbers: &[u64], text: &str) -> u64 {
+    let mut hasher = Sha1::new();
+    numbers.iter().for_each(|number| hasher.update(&number.to_le_bytes()));
+    hasher.update(text.as_bytes());
+    let hash = hasher.digest().bytes();
+    u64::from_le_bytes(*hash.first_chunk().expect("the hash has 20 bytes")).max(1)
+}
+
+impl NodeReport {
+    /// Returns whether the sender has data, and knows the cluster of that data.
+    pub fn knows_cluster(&self) -> bool {
+        !self.is_empty && self.cluster.get() != 0
+    }
+
+    /// Returns whether the sender may be in one cluster with a node that has `token`.
+    pub fn accepts(&self, token: &str) -> bool {
+        self.token == token || [&*self.token, token].contains(&ANY_TOKEN)
+    }
+
+    fn is_valid(&self) -> bool {
+        fits(&self.token, self.leader.as_deref().unwrap_or_default())
+            && (self.leader.is_none() || self.cluster.get() != 0)
+    }
+}
+
+#[cfg(test)]
+mod tests;

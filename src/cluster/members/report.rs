@@ -1,0 +1,155 @@
+//! The report of the leader about all members, and what a member concludes from it.
+
+use std::time::Duration;
+
+use crate::base::codec::impl_encode;
+use crate::base::ids::{Index, NodeId, Term};
+use crate::base::members::{
+    MAX_LISTED_MEMBERS, MemberInfo, MemberList, MemberRole, PromotionDelay,
+};
+use crate::base::vec_map::VecMap;
+use crate::cluster::members::autopilot::STALL_TIMEOUTS;
+use crate::cluster::replication::Replica;
+use crate::cluster::replication::{Context, ServingState};
+use crate::state_machine::{Member, MemberChange, Membership};
+
+/// The measurements of the leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProgressReport {
+    pub(super) members: VecMap<NodeId, MemberProgress>,
+    /// The version of the list that the leader has measured.
+    pub(super) version: Index,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct MemberProgress {
+    /// The last committed entry that the member has acknowledged, to any leader.
+    pub(super) acknowledged: (Index, Term),
+    pub(super) lag: Option<u64>,
+    /// The time since its last envelope, in nanoseconds.
+    pub(super) silence: Option<u64>,
+    pub(super) promotion_delay: Option<PromotionDelay>,
+    /// See [`PeerInfo::absence`](super::super::peers::PeerInfo::absence). In nanoseconds.
+    pub(super) absence: u64,
+    pub(super) is_disk_full: bool,
+}
+
+impl_encode!(struct ProgressReport { members, version });
+impl_encode!(struct MemberProgress {
+    acknowledged, lag, silence, promotion_delay, absence, is_disk_full
+});
+
+impl ProgressReport {
+    pub fn is_valid(&self) -> bool {
+        self.members.len() <= MAX_LISTED_MEMBERS
+    }
+}
+
+/// The members in the state of a node, with the measurements that the node has.
+pub struct ReportedMembers<'a> {
+    cx: &'a Context,
+    members: &'a Membership,
+    report: ProgressReport,
+}
+
+impl<'a> ReportedMembers<'a> {
+    pub fn new(node: &'a ServingState, replica: Option<&Replica>) -> Self {
+        let cx = &node.cx;
+        let members = node.machine.members();
+        let report = replica.map(|it| it.health.report(cx, members, &it.consensus, &node.disk));
+        Self { cx, members, report: report.unwrap_or_default() }
+    }
+
+    pub fn list(&self) -> MemberList {
+        let Self { cx, members, .. } = self;
+        MemberList {
+            version: members.version(),
+            leader: cx.role.leader,
+            target_voters: members.target_voters(),
+            members: members.iter().map(|member| self.info(member)).collect(),
+        }
+    }
+
+    fn info(&self, member: &Member) -> MemberInfo {
+        let progress = self.report.members.get(&member.id);
+        let received_at = self.cx.leader_heard_at.filter(|_| !self.cx.is_leader());
+        let age = received_at.map(|at| self.cx.now.since(at)).unwrap_or_default();
+        let silence = progress.and_then(|it| it.silence).map(Duration::from_nanos);
+        MemberInfo {
+            id: member.id,
+            name: member.name.clone(),
+            address: member.address.clone(),
+            role: match member.incarnation {
+                _ if !member.learner => MemberRole::Voter,
+                _ if member.is_standby => MemberRole::Standby,
+                Some(_) => MemberRole::Learner,
+                None => MemberRole::Invited,
+            },
+            zone: member.candidacy.zone.clone(),
+            has_final_role: self.has_final_role(member),
+            version: Some(member.version.clone()).filter(|version| !version.is_empty()),
+            formats: member.formats,
+            replaces: member.replaces,
+            lag: progress.and_then(|it| it.lag),
+            last_heard: silence.map(|silence| silence.saturating_add(age)),
+            promotion_delay: self.promotion_delay(member),
+            is_disk_full: progress.is_some_and(|it| it.is_disk_full),
+        }
+    }
+
+    /// See [`MemberInfo::promotion_delay`].
+    pub fn promotion_delay(&self, member: &Member) -> Option<PromotionDelay> {
+        match self.reported_delay(member) {
+            _ if !member.learner => None,
+            _ if member.incarnation.is_none() => Some(PromotionDelay::NotStarted),
+            _ if !self.cx.has_contact() => Some(PromotionDelay::Unreachable),
+            // The report may be older than the role.
+            None if member.stays_learner => Some(PromotionDelay::Manual),
+            reported => reported.or(Some(PromotionDelay::Stabilizing)),
+        }
+    }
+
+    /// See [`MemberInfo::has_final_role`].
+    pub fn has_final_role(&self, member: &Member) -> bool {
+        let is_spare = self.report.members.get(&member.id).is_some_and(|progress| {
+            // A report without a delay is from the time when this standby voted.
+            use PromotionDelay::{NeverVotes, NotNeeded};
+            matches!(progress.promotion_delay, None | Some(NotNeeded | NeverVotes))
+        });
+        self.members.has_final_role(member) && (is_spare || !member.is_standby)
+    }
+
+    /// Returns whether this member must go on running, although its node is closing.
+    ///
+    /// A voter waits while the leader can relieve it, and until a move of votes is complete. A
+    /// learner waits until the leader can no longer choose it.
+    pub fn delays_close(&self) -> bool {
+        let Self { cx, members, .. } = self;
+        let own = members.get(cx.identity.node).filter(|_| cx.settings.autopilot && cx.is_open);
+        let Some(own) = own else { return false };
+        let change = members.pending().map(|pending| &pending.change);
+        let moving = change.filter(|change| matches!(change, MemberChange::MoveVotes { .. }));
+        if !own.learner {
+            let is_surplus = members.voter_count() > members.target_voters();
+            let has_standby = members.iter().any(|other| self.can_take_vote(other));
+            return moving.is_some() || is_surplus || has_standby;
+        }
+        let is_moved =
+            |it: &MemberChange| it.promoted().contains(&own.id) || it.demoted().contains(&own.id);
+        moving.is_some_and(is_moved) || (own.is_candidate() && cx.has_contact())
+    }
+
+    fn can_take_vote(&self, member: &Member) -> bool {
+        // A deployment takes a standby that stalls for ready, and goes on closing voters.
+        let max_absence = self.cx.settings.election * STALL_TIMEOUTS;
+        let is_fit = self.report.members.get(&member.id).is_some_and(|progress| {
+            !progress.is_disk_full && Duration::from_nanos(progress.absence) < max_absence
+        });
+        let is_outdated = self.report.version < self.members.version();
+        member.is_standby && member.is_candidate() && (is_fit || is_outdated)
+    }
+
+    fn reported_delay(&self, member: &Member) -> Option<PromotionDelay> {
+        self.report.members.get(&member.id)?.promotion_delay
+    }
+}

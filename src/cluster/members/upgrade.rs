@@ -1,0 +1,64 @@
+//! Upgrades: how the cluster format rises, and what becomes of a program that does not support it.
+//!
+//! ```text
+//!   log   announce a: 1 to 2 ── announce b: 1 to 2 ── announce c: 1 to 2 ── raise to 2 ── …
+//!         └───────────── format 1: the previous release can start ─────────┘└─ format 2
+//! ```
+//!
+//! A member can restart with the previous release while the raise is under way. If its announcement
+//! comes first in the log, the raise has no effect. Otherwise that member halts, and needs the new
+//! release. The leader makes this rare: it waits while a member is silent, or has just restarted.
+
+use super::hello::Hello;
+use crate::base::ids::NodeId;
+use crate::cluster::replication::context::Context;
+use crate::error::Result;
+use crate::state_machine::{Command, Member, StateMachine};
+
+/// The number of election timeouts for which a hello from an unannounced boot delays the raise.
+///
+/// The hello can be from a copy of the directory that never announces itself.
+const RESTART_TIMEOUTS: u32 = 3;
+
+/// Returns the request of the leader for the next format, if all members agree to it.
+pub(super) fn due_raise(cx: &Context, machine: &StateMachine) -> Option<Command> {
+    let members = machine.members();
+    let format = machine.format().next();
+    let is_running = |member: &Member| {
+        member.id == cx.identity.node
+            || (cx.is_responding(member.id) && !has_later_boot(cx, member.id, member.boot.count))
+    };
+    let is_due = members.agree_to(format)
+        && cx.is_open
+        && cx.is_announced
+        && members.iter().filter(|member| member.incarnation.is_some()).all(is_running);
+    is_due.then_some(Command::RaiseFormat { format })
+}
+
+/// Returns whether a member has recently sent a hello from a boot after the one with `count`.
+fn has_later_boot(cx: &Context, id: NodeId, count: u32) -> bool {
+    let hello = cx.peers.by_id.get(&id).and_then(|peer| peer.last_hello);
+    hello.is_some_and(|(at, boot)| {
+        boot > count && cx.now.since(at) < cx.settings.election * RESTART_TIMEOUTS
+    })
+}
+
+/// Learns the format from the hello of a member, whose state may be newer than the own one.
+///
+/// A member that hears its leader believes no other member. Fails if the format is not supported.
+pub(super) fn learn_format(cx: &mut Context, from: NodeId, hello: &Hello) -> Result<()> {
+    if !has_later_boot(cx, from, hello.boot.count)
+        && let Some(peer) = cx.peers.by_id.get_mut(&from)
+    {
+        peer.last_hello = Some((cx.now, hello.boot.count));
+    }
+    let Hello { format, formats, has_state, .. } = *hello;
+    let is_trusted = !cx.has_contact() || cx.role.leader == Some(from);
+    if !has_state || !is_trusted || format <= cx.peers.address.format {
+        return Ok(());
+    }
+    let subject = format!("the cluster, in which {:?} supports {formats},", hello.name);
+    cx.settings.formats.check(format, subject)?;
+    cx.peers.address.format = format;
+    Ok(())
+}

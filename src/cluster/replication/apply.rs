@@ -1,0 +1,295 @@
+//! Applies committed entries and installed snapshots to the state machine.
+//!
+//! Committed entries are applied in order, a limited number of changes in each iteration of the
+//! event loop:
+//!
+//! ```text
+//!   consensus ── committed ──► [ 7 8 9 | 10 11 12 ] ──► state machine
+//!                                      └ between two iterations: messages, reads, renewals
+//! ```
+//!
+//! An iteration applies entries until it has made
+//! [`MAX_CHANGES`](crate::state_machine::MAX_CHANGES) changes to the store. Each entry counts as
+//! one additional change. The last entry can exceed the limit, so an iteration makes less than
+//! twice as many changes. An iteration also ends after it has examined as many keys as one entry
+//! may, or copied 20 MB. Garbage is collected between two iterations.
+
+use std::collections::VecDeque;
+
+use super::Replica;
+use super::ServingState;
+use super::client_responses::ClientResponses;
+use super::context::Context;
+use super::lease_clock::LeaseTicker;
+use super::log_cache::KEPT_QUEUE_ITEMS;
+use super::snapshots::Snapshots;
+use crate::base::entry::{ConfState, Entry, EntryKind};
+use crate::base::ids::{LeaseId, Revision, Term};
+use crate::base::time::Instant;
+use crate::cluster::io::{Output, Response};
+use crate::error::Result;
+use crate::mvcc::{KeyValues, Mvcc, PREFETCH_KEYS};
+use crate::requests::ManagedLease;
+use crate::requests::{LeaseAgent, PendingWrites, WriteOwner};
+use crate::requests::{check_response_size, response_lost};
+use crate::state_machine::{
+    AppliedEntry, ClientWrite, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine,
+};
+
+/// Copying this many bytes of a value or a response costs as much as examining one key.
+const COPIED_BYTES_PER_KEY: usize = 256;
+
+/// The committed entries that are not applied yet, and the progress of this iteration.
+#[derive(Debug, Default)]
+pub struct ApplyQueue {
+    /// Each entry, with the configuration that it starts. The log in memory contains them too.
+    committed: VecDeque<(Entry, Option<ConfState>)>,
+    /// The number of entries at the front whose keys are prefetched.
+    prefetched: usize,
+    /// The number of changes to the store in this event-loop iteration, plus one for each entry.
+    pub work_done: usize,
+    /// The number of keys that the entries of this iteration have examined.
+    examined: usize,
+    /// Some applied changes are not visible to readers yet.
+    has_unpublished: bool,
+    /// The unfinished command is from a snapshot, so its response will be incomplete.
+    is_command_restored: bool,
+}
+
+impl ApplyQueue {
+    pub fn extend(&mut self, entries: Vec<(Entry, Option<ConfState>)>) {
+        self.committed.extend(entries);
+    }
+
+    fn clear(&mut self) {
+        self.committed.clear();
+        self.prefetched = 0;
+    }
+
+    /// Frees the memory that a burst has left.
+    pub fn shrink(&mut self) {
+        self.committed.shrink_to(KEPT_QUEUE_ITEMS);
+    }
+
+    pub fn start_iteration(&mut self) {
+        self.work_done = 0;
+        self.examined = 0;
+    }
+
+    /// Makes the applied changes visible to readers.
+    pub fn publish(&mut self, machine: &mut StateMachine) {
+        if std::mem::take(&mut self.has_unpublished) {
+            machine.publish();
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.committed.is_empty()
+    }
+
+    /// Returns whether the entries have more than `max` bytes.
+    pub fn exceeds(&self, max: u64) -> bool {
+        let mut bytes = 0;
+        self.committed.iter().any(|(entry, _)| {
+            bytes += entry.log_bytes();
+            bytes > max
+        })
+    }
+
+    /// Returns the next entry, unless this iteration has done enough work.
+    pub fn next(&self, max_changes: usize) -> Option<&Entry> {
+        let has_budget =
+            self.work_done < max_changes && self.examined < max_changes * KEYS_PER_CHANGE;
+        self.committed.front().filter(|_| has_budget).map(|(entry, _)| entry)
+    }
+
+    /// Removes the [next](Self::next) entry. Prefetches the keys of puts, a few entries ahead.
+    fn pop(&mut self, mvcc: &Mvcc, max_changes: usize) -> Option<(Entry, Option<ConfState>)> {
+        self.next(max_changes)?;
+        if self.prefetched == 0 {
+            self.prefetched = self.committed.len().min(PREFETCH_KEYS);
+            let next = self.committed.range(..self.prefetched);
+            mvcc.prefetch(next.filter_map(|(entry, _)| Command::encoded_put_key(&entry.data)));
+        }
+        self.prefetched -= 1;
+        self.committed.pop_front()
+    }
+}
+
+/// What an applied entry leaves for the replica to do.
+#[derive(Default)]
+pub struct ApplyOutcome {
+    pub has_changed_members: bool,
+    /// The write of this node that the entry has completed, and its deadline.
+    pub completed: Option<((WriteOwner, Response), Instant)>,
+    /// Whether the entry has ended a command from a snapshot. Only its recorded response is valid.
+    pub has_ended_restored_command: bool,
+    /// The write of a client whose kept response lacks values.
+    pub incomplete: Option<ClientWrite>,
+    pub starts_state_check: bool,
+}
+
+/// Changes the state machine, and updates the components that depend on its state.
+pub struct ApplyHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a mut StateMachine,
+    writes: &'a mut PendingWrites,
+    leases: &'a mut LeaseAgent,
+    apply_queue: &'a mut ApplyQueue,
+    snapshots: &'a mut Snapshots,
+    client_responses: &'a mut ClientResponses,
+    lease_clock: &'a mut LeaseTicker,
+}
+
+impl<'a> ApplyHandler<'a> {
+    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, writes, leases, .. } = node;
+        let Replica { apply_queue, snapshots, client_responses, lease_clock, .. } = replica;
+        Self { cx, machine, writes, leases, apply_queue, snapshots, client_responses, lease_clock }
+    }
+
+    /// Applies the next committed entry. Returns `None` if this iteration must apply no more.
+    pub fn apply_next(&mut self) -> Result<Option<ApplyOutcome>> {
+        let max_changes = self.cx.settings.max_changes;
+        let Some((entry, conf)) = self.apply_queue.pop(self.machine.mvcc(), max_changes) else {
+            return Ok(None);
+        };
+        self.snapshots.log_bytes += entry.log_bytes();
+        self.apply_queue.has_unpublished = true;
+        let written = self.machine.mvcc().written();
+        let outcome = if let Some(conf) = conf {
+            self.machine.apply_conf(&entry, conf)?;
+            ApplyOutcome { has_changed_members: true, ..ApplyOutcome::default() }
+        } else {
+            self.apply_command(&entry)?
+        };
+        self.apply_queue.work_done += self.machine.mvcc().written() - written + 1;
+        Ok(Some(outcome))
+    }
+
+    fn apply_command(&mut self, entry: &Entry) -> Result<ApplyOutcome> {
+        assert_eq!(entry.kind, EntryKind::Normal, "entry {} has no configuration", entry.index);
+        let previous = self.machine.mvcc().revision();
+        let version = self.machine.members().version();
+        let value_bytes = self.machine.mvcc().written_value_bytes();
+        let mut applied = self.machine.apply(entry)?;
+        let copied = usize::try_from(self.machine.mvcc().written_value_bytes() - value_bytes);
+        self.apply_queue.examined +=
+            self.machine.examined_keys() + copied.unwrap_or(usize::MAX) / COPIED_BYTES_PER_KEY;
+        let has_changed_members = applied.response == CommandResponse::Announced
+            || self.machine.members().version() != version;
+        self.on_response(entry.term, previous, &applied.response);
+        let incomplete = self.exchange_client_response(entry, &mut applied);
+        let has_ended_restored_command =
+            self.apply_queue.is_command_restored && self.machine.unfinished_since().is_none();
+        let origin = applied.origin.filter(|_| !has_ended_restored_command);
+        let completed =
+            origin.filter(|origin| self.cx.identity.has_made(origin)).and_then(|origin| {
+                let deadline = self.writes.deadline(origin.sequence)?;
+                let (owner, mut response) =
+                    self.writes.on_applied(self.cx.now, origin.sequence, applied.response)?;
+                // The member would read all values from the disk, and then refuse to send them.
+                let max_bytes = self.cx.settings.max_request_bytes;
+                if applied.client.is_some()
+                    && let Err(cause) = check_response_size(response.whole_bytes(), max_bytes)
+                {
+                    response = Response::Failed(response_lost(cause));
+                }
+                Some(((owner, response), deadline))
+            });
+        let starts_state_check = Command::encoded_checks_state(&entry.data);
+        Ok(ApplyOutcome {
+            has_changed_members,
+            completed,
+            has_ended_restored_command,
+            incomplete,
+            starts_state_check,
+        })
+    }
+
+    /// Keeps the response to the write of a client, or replaces a repeat with the kept response.
+    ///
+    /// Returns the write if its response has been kept without some values.
+    fn exchange_client_response(
+        &mut self,
+        entry: &Entry,
+        applied: &mut AppliedEntry,
+    ) -> Option<ClientWrite> {
+        let AppliedEntry { origin, client: Some(write), response } = applied else { return None };
+        let copied = self.client_responses.on_applied(self.cx.now, entry.index, write, response);
+        self.apply_queue.examined += copied / COPIED_BYTES_PER_KEY;
+        if matches!(response, CommandResponse::Repeated(_))
+            && origin.is_some_and(|origin| origin.node == self.cx.identity.node)
+            && let Some(whole) = self.client_responses.get(write)
+        {
+            self.apply_queue.examined += whole.data_bytes() / COPIED_BYTES_PER_KEY;
+            *response = whole;
+        }
+        (copied > 0 && response.has_stubs()).then_some(*write)
+    }
+
+    /// Updates the components that depend on the state after an entry of `term` was applied.
+    ///
+    /// `previous` is the revision before the entry.
+    fn on_response(&mut self, term: Term, previous: Revision, response: &CommandResponse) {
+        match response {
+            CommandResponse::Ticked { .. } | CommandResponse::Revoked { .. } => {
+                self.update_leases(term, response);
+            }
+            // A put that is applied for the first time creates a newer revision.
+            CommandResponse::Put { revision, .. } if *revision <= previous => {
+                self.cx.counters.repeated_entries += 1;
+            }
+            CommandResponse::Superseded => self.cx.counters.superseded_entries += 1,
+            _ => {}
+        }
+    }
+
+    /// Updates the lease clock and the managed leases after an entry of `term` was applied.
+    fn update_leases(&mut self, term: Term, response: &CommandResponse) {
+        let ended = match response {
+            CommandResponse::Ticked { expired } => {
+                self.lease_clock.on_applied(self.cx.now, term);
+                &expired[..]
+            }
+            CommandResponse::Revoked { lease, .. } => std::slice::from_ref(lease),
+            _ => return,
+        };
+        // A repeated revocation returns the response of the first one. Since then, the id may have
+        // been granted to another lease, which must not end.
+        let is_gone = |id: &&LeaseId| self.machine.leases().get(**id).is_none();
+        for id in ended.iter().filter(is_gone) {
+            self.leases.on_lease_ended(self.cx, *id);
+        }
+    }
+
+    /// Updates the lease clock and the managed leases after a snapshot was installed.
+    pub fn on_leases_replaced(&mut self) {
+        self.lease_clock.on_state_replaced(self.cx.now);
+        // A lease with the same id but another grant index is a different lease.
+        let grant_index = |lease| self.machine.leases().get(lease).map(|it| it.granted_at);
+        let is_gone =
+            |lease: &ManagedLease| grant_index(lease.lease()) != Some(lease.id().grant_index);
+        self.leases.end_where(self.cx, is_gone);
+    }
+
+    /// Replaces the state with that of an installed snapshot.
+    pub fn replace_state(&mut self, machine: StateMachine) {
+        // The snapshot already includes these entries.
+        self.apply_queue.clear();
+        self.apply_queue.has_unpublished = true;
+        self.cx.counters.installed_snapshots += 1;
+        let old = Box::new(self.machine.replace(machine));
+        self.cx.push(Output::DropState(old));
+    }
+
+    /// Removes and returns the pending writes that the replaced state contains.
+    pub fn take_recorded_writes(&mut self) -> Vec<(WriteOwner, Response)> {
+        let machine = &*self.machine;
+        let identity = self.cx.identity;
+        self.apply_queue.is_command_restored = machine.unfinished_since().is_some();
+        self.writes.on_snapshot_installed(|sequence| {
+            machine.recorded_response(identity.node, identity.boot, sequence)
+        })
+    }
+}

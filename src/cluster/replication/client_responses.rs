@@ -1,0 +1,127 @@
+//! The whole responses to the latest writes of clients.
+//!
+//! The dedup window of a client records no keys and values, because it is replicated state. But a
+//! client that loses its connection still needs the item that it took from a queue, or the reads of
+//! its transaction. It may repeat the write on any member, so each member keeps these responses in
+//! memory. If a member lacks one, the client receives only the recorded part.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::ids::Index;
+use crate::base::time::Instant;
+use crate::mvcc::KeyValues;
+use crate::state_machine::{ClientWrite, CommandResponse};
+
+/// The maximum size of all responses together. The oldest ones are discarded first.
+pub const MAX_CLIENT_RESPONSES_BYTES: usize = 64 << 20;
+
+/// The size of the largest response that is kept.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+
+/// How long a response is kept if its client sends no further write.
+const MAX_AGE: Duration = Duration::from_secs(600);
+
+/// The memory that a response takes in addition to its encoding, and each of its keys.
+const OVERHEAD_BYTES: usize = 256;
+const KEY_OVERHEAD_BYTES: usize = 96;
+
+/// The responses that clients may still ask for. See the module documentation.
+#[derive(Debug, Default)]
+pub struct ClientResponses {
+    /// By origin and sequence.
+    by_write: BTreeMap<(Index, u64), KeptResponse>,
+    /// The keys of `by_write`, by the entry that completed the write.
+    by_age: BTreeMap<Index, (Index, u64)>,
+    /// The size of all responses together.
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct KeptResponse {
+    /// Its keys are copies, because each would keep a whole page of records. Some can be stubs.
+    response: CommandResponse,
+    /// The allocated size, with the overhead.
+    bytes: usize,
+    completed_by: Index,
+    kept_at: Instant,
+}
+
+impl ClientResponses {
+    /// Discards the responses below the watermark of a write, and keeps its own if it has data.
+    ///
+    /// `index` is the entry with this response. Returns the number of bytes that were copied.
+    pub fn on_applied(
+        &mut self,
+        now: Instant,
+        index: Index,
+        write: &ClientWrite,
+        response: &CommandResponse,
+    ) -> usize {
+        let acknowledged = (write.origin, 0)..(write.origin, write.watermark);
+        while let Some((&key, _)) = self.by_write.range(acknowledged.clone()).next() {
+            self.remove(key);
+        }
+        let has_data = matches!(
+            response,
+            CommandResponse::Put { .. }
+                | CommandResponse::ExtendedPut { .. }
+                | CommandResponse::Deleted { .. }
+                | CommandResponse::Txn(_)
+                | CommandResponse::Claimed { job: Some(_), .. }
+        );
+        let size = (write.returns_data && has_data).then(|| response.data_bytes());
+        let Some(size) = size.filter(|size| *size <= MAX_RESPONSE_BYTES) else { return 0 };
+        let mut response = response.clone();
+        let mut bytes = size + OVERHEAD_BYTES;
+        response.for_each_kv(&mut |kv| (*kv, bytes) = (kv.detached(), bytes + KEY_OVERHEAD_BYTES));
+        self.remove_oldest_while(|all_bytes, _| all_bytes + bytes > MAX_CLIENT_RESPONSES_BYTES);
+        let kept = KeptResponse { response, bytes, completed_by: index, kept_at: now };
+        let key = (write.origin, write.sequence);
+        let replaced = self.by_write.insert(key, kept);
+        assert!(replaced.is_none(), "the write of a client is applied once");
+        self.by_age.insert(index, key);
+        self.bytes += bytes;
+        size
+    }
+
+    /// Replaces a response by the same one with the values that it lacked, if it is still kept.
+    pub fn replace(&mut self, write: &ClientWrite, response: CommandResponse) {
+        if let Some(kept) = self.by_write.get_mut(&(write.origin, write.sequence)) {
+            kept.response = response;
+        }
+    }
+
+    /// Discards the responses that are too old.
+    pub fn expire(&mut self, now: Instant) {
+        self.remove_oldest_while(|_, oldest| now.since(oldest.kept_at) >= MAX_AGE);
+    }
+
+    /// Returns the whole response to a write, if this member has it.
+    pub fn get(&self, write: &ClientWrite) -> Option<CommandResponse> {
+        Some(self.by_write.get(&(write.origin, write.sequence))?.response.clone())
+    }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Discards responses while `must_go` holds for the total size and the oldest response.
+    fn remove_oldest_while(&mut self, must_go: impl Fn(usize, &KeptResponse) -> bool) {
+        while let Some((_, &key)) = self.by_age.first_key_value()
+            && must_go(self.bytes, &self.by_write[&key])
+        {
+            self.remove(key);
+        }
+    }
+
+    fn remove(&mut self, key: (Index, u64)) {
+        let kept = self.by_write.remove(&key).expect("the caller has found the response");
+        self.by_age.remove(&kept.completed_by);
+        self.bytes -= kept.bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests;

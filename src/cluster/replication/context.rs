@@ -1,0 +1,406 @@
+//! What the components of a replica share: settings, time, role, peers and the queue of outputs.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::inbound::DroppedEnvelopes;
+use super::log_cache::KEPT_QUEUE_ITEMS;
+use super::peers::Peers;
+use super::repair::RepairCounts;
+use super::settings::ReplicaSettings;
+use crate::base::application_code::log_event;
+use crate::base::format::Format;
+use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId, Term};
+use crate::base::time::Instant;
+use crate::cluster::consensus::{RaftRole, RoleInfo};
+use crate::cluster::envelope::{EnvelopeAddress, EnvelopeBody};
+use crate::cluster::io::{Output, RequestId, Response};
+use crate::error::{Error, ErrorKind};
+use crate::requests::ManagedLease;
+use crate::requests::{AgentContext, AgentEvent, AgentSettings, Deadlines};
+use crate::state_machine::{Command, Membership, Origin, StateMachine, set_header};
+
+/// For how many election timeouts after a hello its address is used instead of the recorded one.
+const DETOUR_TIMEOUTS: u32 = 3;
+
+/// The identity that this node adds to each of its writes.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberIdentity {
+    pub node: NodeId,
+    pub incarnation: Incarnation,
+    /// Sequence numbers restart with each boot.
+    pub boot: BootId,
+}
+
+impl MemberIdentity {
+    pub(super) fn origin(&self, sequence: u64, watermark: u64) -> Origin {
+        let Self { node, incarnation, boot } = *self;
+        Origin { node, incarnation, boot, sequence, watermark }
+    }
+
+    /// Returns whether a write is from this boot of this member.
+    pub fn has_made(&self, origin: &Origin) -> bool {
+        (origin.node, origin.incarnation, origin.boot) == (self.node, self.incarnation, self.boot)
+    }
+
+    /// Returns the seed for the ids of read rounds, which confirm the leader before reads.
+    ///
+    /// The seed differs between members and between boots of one member, so messages of an earlier
+    /// boot's read rounds never match those of the current boot.
+    pub fn read_round_seed(&self) -> u64 {
+        self.incarnation.get().wrapping_add(self.boot.get().wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    }
+}
+
+/// The components that an iteration asks for work. A tick asks all of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DueWork {
+    /// No input has arrived since the last iteration.
+    None,
+    /// Writes, reads, leases and consensus: requests have arrived, or the log is durable.
+    Requests,
+    /// Also members, snapshots, the log cache and watchers, for example after an applied entry.
+    All,
+}
+
+/// The numbers of rare events since the node was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CoreCounters {
+    /// Writes that were sent to a leader again.
+    pub write_retries: RetryCounts,
+    /// Read rounds and read-index requests that were repeated.
+    pub read_retries: RetryCounts,
+    /// Entries that were skipped because they had been applied already.
+    pub repeated_entries: u64,
+    /// Entries that were skipped because their sender no longer waits for them.
+    pub superseded_entries: u64,
+    /// Completed proposals to delete abandoned keys, including failed ones.
+    pub deletions: u64,
+    /// Received snapshots that replaced the state.
+    pub installed_snapshots: u64,
+    /// State checks that have ended without the hash of some voter.
+    pub incomplete_checks: u64,
+    /// Probes that this node has sent.
+    pub probes: u64,
+    pub repairs: RepairCounts,
+    pub dropped: DroppedEnvelopes,
+}
+
+/// The numbers of retries, by cause.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RetryCounts {
+    /// Retries because the leader or the term changed.
+    pub leader_changed: u64,
+    /// Retries because no response arrived in time.
+    pub timed_out: u64,
+}
+
+/// What the components of a replica share. They receive it as the parameter `cx`.
+pub struct Context {
+    pub settings: ReplicaSettings,
+    pub identity: MemberIdentity,
+    pub peers: Peers,
+    /// The latest time that was passed to `handle`. Never decreases.
+    pub now: Instant,
+    /// As last reported by consensus.
+    pub role: RoleInfo,
+    /// When the last progress report of a leader arrived.
+    pub leader_heard_at: Option<Instant>,
+    /// The address of this member in the last list that contained it.
+    pub recorded_address: String,
+    /// Whether the log has this boot of this member.
+    pub is_announced: bool,
+    /// Whether the node is closing, and so must not become a new member.
+    pub is_closing: bool,
+    /// The work that the next iteration must do.
+    pub due: DueWork,
+    /// Whether the state of this member is that of a cluster that accepts requests.
+    pub is_open: bool,
+    /// The format of the state of this member. Without a state, the oldest one that it supports.
+    pub format: Format,
+    pub counters: CoreCounters,
+    /// Why this member takes no part in the cluster yet, for the errors of expired requests.
+    pub obstacle: Option<String>,
+    pub deadlines: Deadlines,
+    outputs: VecDeque<Output>,
+}
+
+impl Context {
+    pub fn new(
+        settings: ReplicaSettings,
+        identity: MemberIdentity,
+        peers: Peers,
+        now: Instant,
+    ) -> Self {
+        Self {
+            format: settings.formats.oldest(),
+            settings,
+            identity,
+            peers,
+            now,
+            role: RoleInfo { role: RaftRole::Follower, term: Term::default(), leader: None },
+            leader_heard_at: None,
+            recorded_address: String::new(),
+            is_announced: false,
+            is_open: true,
+            is_closing: false,
+            due: DueWork::All,
+            counters: CoreCounters::default(),
+            obstacle: None,
+            deadlines: Deadlines::default(),
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// Returns the context of the next member of this node. Only the fields named here continue.
+    pub fn for_new_member(&mut self, identity: MemberIdentity, peers: Peers) -> Self {
+        Self {
+            is_closing: self.is_closing,
+            counters: self.counters,
+            deadlines: std::mem::take(&mut self.deadlines),
+            outputs: std::mem::take(&mut self.outputs),
+            ..Self::new(self.settings.clone(), identity, peers, self.now)
+        }
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.role.role == RaftRole::Leader
+    }
+
+    /// Returns whether a state is that of this member, and not of a former member of this node.
+    pub fn owns(&self, machine: &StateMachine) -> bool {
+        machine.members().get(self.identity.node).is_some()
+    }
+
+    /// Encodes a command that this leader proposes only once, and never retries.
+    pub(in crate::cluster) fn encode_once(&self, command: &Command) -> Bytes {
+        let mut payload = command.encode();
+        set_header(&mut payload, self.format, &self.identity.origin(0, 0));
+        payload.freeze()
+    }
+
+    // ---- peers
+
+    /// Returns the address at which the other nodes reach this one.
+    pub fn own_address(&self) -> &str {
+        let settings = &self.settings;
+        let recorded = Some(&self.recorded_address).filter(|address| !address.is_empty());
+        let claimed = settings.address.as_ref().filter(|_| !self.is_announced);
+        claimed.or(recorded).unwrap_or(&settings.name)
+    }
+
+    /// Returns whether this member leads, or has heard from a leader within an election timeout.
+    pub fn has_contact(&self) -> bool {
+        let is_recent = |at| self.now.since(at) < self.settings.election;
+        self.is_leader() || self.leader_heard_at.is_some_and(is_recent)
+    }
+
+    pub fn is_responding(&self, id: NodeId) -> bool {
+        let last_heard = self.peers.by_id.get(&id).and_then(|peer| peer.last_heard);
+        last_heard.is_some_and(|at| self.now.since(at) < self.settings.election)
+    }
+
+    /// Sends the messages for a member to another address for a while, or to its own again.
+    ///
+    /// A member that moves repeats its hellos until the log has its address. If it stops before,
+    /// the detour expires.
+    pub fn set_detour(&mut self, id: NodeId, address: Option<&String>) {
+        let until = self.now.after(self.settings.election * DETOUR_TIMEOUTS);
+        if self.peers.is_member(id)
+            && let Some(peer) = self.peers.by_id.get_mut(&id)
+        {
+            peer.detour = address.filter(|it| **it != peer.address).map(|it| (until, it.clone()));
+            self.publish_peers();
+        }
+    }
+
+    /// Adopts the current members, and passes the other ones to the transport.
+    pub fn update_peers(&mut self, members: &Membership) {
+        self.peers.update(members);
+        let MemberIdentity { node, boot, .. } = self.identity;
+        // A copy of the directory that has taken over runs at an address of its own.
+        let is_superseded = members.get(node).is_some_and(|own| boot.contradicts(own.boot));
+        if let Some(own) = self.peers.by_id.get(&node).filter(|_| !is_superseded) {
+            self.recorded_address.clone_from(&own.address);
+        }
+        self.publish_peers();
+    }
+
+    // ---- outputs
+
+    pub fn push(&mut self, output: Output) {
+        self.outputs.push_back(output);
+    }
+
+    pub fn next_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    pub fn output_count(&self) -> usize {
+        self.outputs.len()
+    }
+
+    /// Frees the memory that a burst of outputs has left.
+    pub fn shrink_outputs(&mut self) {
+        self.outputs.shrink_to(KEPT_QUEUE_ITEMS);
+    }
+
+    /// Responds to a request.
+    pub fn respond(&mut self, request_id: RequestId, response: Response) {
+        self.outputs.push_back(Output::Respond { request_id, response });
+    }
+
+    /// Fails a request.
+    pub fn fail(&mut self, request_id: RequestId, kind: ErrorKind, text: impl Into<String>) {
+        self.respond(request_id, Response::Failed(Error::new(kind, text)));
+    }
+
+    /// Sends a message to another member.
+    pub fn send(&mut self, to: NodeId, body: &EnvelopeBody) {
+        self.peers.send(to, body, &mut self.outputs);
+    }
+
+    /// Sends a short message without the incarnation of this member.
+    pub fn send_anonymously(&mut self, to: NodeId, body: &EnvelopeBody) {
+        let from = EnvelopeAddress { incarnation: Incarnation::default(), ..self.peers.address };
+        let envelope = body.seal(&from, to, Incarnation::default());
+        self.push(Output::Send { to, lane: body.lane(), envelope });
+    }
+
+    /// Passes the list of the other members to the transport, if it has changed.
+    pub fn publish_peers(&mut self) {
+        self.peers.publish(&mut self.outputs);
+    }
+
+    /// Logs an event with the id of the cluster and the name of this member.
+    ///
+    /// An event reports a change of state, never a single request. `docs/reference/metrics.md`
+    /// lists them. Several nodes can run in one process, so each event names its cluster and its
+    /// member.
+    pub fn report(&self, event: impl FnOnce(ClusterId, String) + 'static) {
+        let cluster = self.peers.address.cluster;
+        let member = self.settings.name.clone();
+        log_event(move || event(cluster, member));
+    }
+}
+
+impl AgentContext for Context {
+    fn now(&self) -> Instant {
+        self.now
+    }
+
+    fn agent_settings(&self) -> AgentSettings {
+        AgentSettings {
+            retry_interval: self.settings.retry_interval(),
+            stall_timeout: self.settings.stall_timeout(),
+            max_request_bytes: self.settings.max_request_bytes,
+        }
+    }
+
+    fn format(&self) -> Format {
+        self.format
+    }
+
+    fn origin(&self, sequence: u64, watermark: u64) -> Origin {
+        self.identity.origin(sequence, watermark)
+    }
+
+    fn route(&self) -> Option<u64> {
+        self.role.leader.map(|_| self.role.term.get())
+    }
+
+    fn unavailability(&self) -> Option<String> {
+        let obstacle = self.obstacle.as_ref().map(|obstacle| format!(": {obstacle}"));
+        match (self.role.leader, obstacle) {
+            (None, obstacle) => {
+                Some(format!("while there was no leader{}", obstacle.unwrap_or_default()))
+            }
+            (Some(_), obstacle) => obstacle.map(|it| format!("before the cluster was ready{it}")),
+        }
+    }
+
+    fn deadlines(&mut self) -> &mut Deadlines {
+        &mut self.deadlines
+    }
+
+    fn respond(&mut self, request_id: RequestId, response: Response) {
+        Self::respond(self, request_id, response);
+    }
+
+    fn report_lost(&mut self, lease: Arc<ManagedLease>) {
+        self.push(Output::LeaseLost(lease));
+    }
+
+    fn count(&mut self, event: AgentEvent) {
+        *match event {
+            AgentEvent::RetryAfterTimeout => &mut self.counters.write_retries.timed_out,
+            AgentEvent::RetryOnNewRoute => &mut self.counters.write_retries.leader_changed,
+            AgentEvent::Deletion => &mut self.counters.deletions,
+        } += 1;
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+    use crate::base::members::ClusterView;
+    use crate::cluster::replication::test_settings;
+    use crate::state_machine::Member;
+
+    /// Returns the context of member 1, which follows member 2 in term 4. There are three members.
+    pub fn context() -> Context {
+        let settings = test_settings();
+        let node = NodeId::new(1);
+        let incarnation = Incarnation::new(9);
+        let max_message_bytes = settings.max_message_bytes;
+        let address = EnvelopeAddress {
+            format: Format::FIRST,
+            cluster: ClusterId::new(7),
+            node,
+            incarnation,
+            max_message_bytes,
+        };
+        let leader = Some(NodeId::new(2));
+        let role = RoleInfo { role: RaftRole::Follower, term: Term::new(4), leader };
+        let identity = MemberIdentity { node, incarnation, boot: BootId::new(3) };
+        let mut peers = Peers::new(address, ClusterView::default());
+        let member = |id| Member {
+            id: NodeId::new(id),
+            address: id.to_string(),
+            incarnation: Some(incarnation),
+            ..Member::default()
+        };
+        peers.update(&Membership::new((1..=3).map(member)));
+        Context { role, ..Context::new(settings, identity, peers, Instant::default()) }
+    }
+
+    /// BST-22
+    #[test]
+    fn a_superseded_host_does_not_take_the_address_of_its_copy() {
+        let mut cx = context();
+        let mut announce = |boot, address: &str| {
+            let id = cx.identity.node;
+            let boot = BootId::new(boot);
+            let address = address.to_owned();
+            let own = Member { id, address, boot, ..Member::default() };
+            cx.update_peers(&Membership::new([own]));
+            cx.own_address().to_owned()
+        };
+        assert_eq!(announce(2, "before"), "before");
+        assert_eq!(announce(3, "host"), "host");
+        assert_eq!(announce(4, "copy"), "host");
+        assert_eq!(announce(1 << 32 | 3, "copy"), "host");
+    }
+
+    /// Removes all outputs, and returns the ids of the requests among them that have a response.
+    pub fn take_responses(cx: &mut Context) -> Vec<u64> {
+        let outputs = std::iter::from_fn(|| cx.next_output());
+        let response = |output| match output {
+            Output::Respond { request_id, .. } => Some(request_id.0),
+            _ => None,
+        };
+        outputs.filter_map(response).collect()
+    }
+}

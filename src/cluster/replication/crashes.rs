@@ -1,0 +1,171 @@
+//! Crashes of other members, which a transport notices long before any timeout.
+//!
+//! A voter whose transport reports that a member is gone is a *witness*, and tells the other
+//! voters. The evidence can be false, so nothing that lasts depends on fewer than a quorum:
+//!
+//! | witnesses | effect |
+//! |---|---|
+//! | this member | if that was its leader, it forgets the leader, and so grants pre-votes |
+//! | a quorum | if that was the leader, the witness with the most current log campaigns |
+//! | a quorum | the leader ends the leases that are tied to that boot |
+//!
+//! Evidence names one boot. It is void after an election timeout, and from an envelope of that
+//! member until the next report of the transport: the last envelopes of a dead process can arrive
+//! after the first report. Decision 0061 explains why an early election is safe.
+
+use std::cmp::Reverse;
+
+use super::Replica;
+use super::ServingState;
+use super::context::Context;
+use super::leadership::LeaderHistory;
+use crate::base::codec::impl_encode;
+use crate::base::ids::{BootId, Index, NodeId, Term};
+use crate::base::time::Instant;
+use crate::base::vec_map::VecMap;
+use crate::cluster::consensus::Consensus;
+use crate::cluster::envelope::EnvelopeBody;
+use crate::requests::{PendingWrites, WriteOwner};
+use crate::state_machine::{Command, LeaseProcess, Membership, StateMachine};
+
+/// The message of a witness.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CrashReport {
+    pub member: NodeId,
+    pub boot: BootId,
+    /// The last entry of the witness, or `None` if the witness cannot campaign now.
+    pub last_entry: Option<(Term, Index)>,
+}
+
+impl_encode!(struct CrashReport { member, boot, last_entry });
+
+/// The evidence about each member.
+#[derive(Debug, Default)]
+pub struct Crashes(VecMap<NodeId, CrashEvidence>);
+
+#[derive(Debug)]
+struct CrashEvidence {
+    /// The newest boot in the log, and when this member applied its announcement.
+    boot: BootId,
+    known_since: Instant,
+    /// The last report of each witness, and when it arrived.
+    witnesses: VecMap<NodeId, (Instant, CrashReport)>,
+}
+
+impl Crashes {
+    /// Adopts the members and their boots. A new boot voids the evidence about the previous one.
+    pub fn on_members_changed(&mut self, now: Instant, members: &Membership) {
+        self.0.retain(|id, it| members.get(*id).is_some_and(|member| member.boot == it.boot));
+        for member in members.iter() {
+            let boot = member.boot;
+            let witnesses = VecMap::new();
+            let evidence = CrashEvidence { boot, known_since: now, witnesses };
+            self.0.get_or_insert_with(member.id, || evidence);
+        }
+    }
+}
+
+/// Collects the evidence, and acts on it.
+pub struct CrashHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    writes: &'a mut PendingWrites,
+    leader_history: &'a LeaderHistory,
+    consensus: &'a mut Consensus,
+    crashes: &'a mut Crashes,
+}
+
+impl<'a> CrashHandler<'a> {
+    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, writes, leader_history, .. } = node;
+        let Replica { consensus, crashes, .. } = replica;
+        Self { cx, machine, writes, leader_history, consensus, crashes }
+    }
+
+    /// Handles the report of the transport about a connection that has ended at `ended_at`.
+    pub fn on_gone(&mut self, member: NodeId, ended_at: Instant) {
+        let own = self.cx.identity.node;
+        let conf = self.machine.conf();
+        // The connection may have been one of an earlier boot.
+        let evidence = self.crashes.0.get(&member).filter(|it| it.known_since <= ended_at);
+        let Some(&CrashEvidence { boot, .. }) = evidence.filter(|_| member != own) else { return };
+        if self.consensus.role().leader == Some(member) {
+            self.consensus.step_down();
+        }
+        if conf.is_voter(own) {
+            let report = CrashReport { member, boot, last_entry: self.consensus.candidacy() };
+            let others = self.cx.peers.others().into_iter();
+            for id in others.filter(|id| *id != member && conf.is_voter(*id)) {
+                self.cx.send(id, &EnvelopeBody::Crash(report));
+            }
+            self.on_report(own, report);
+        }
+    }
+
+    pub fn on_report(&mut self, witness: NodeId, report: CrashReport) {
+        let is_voter = self.machine.conf().is_voter(witness);
+        let is_valid = is_voter && ![witness, self.cx.identity.node].contains(&report.member);
+        let evidence = self.crashes.0.get_mut(&report.member);
+        if let Some(evidence) = evidence.filter(|it| is_valid && it.boot == report.boot) {
+            evidence.witnesses.insert(witness, (self.cx.now, report));
+            self.campaign_if_first(false);
+        }
+    }
+
+    pub fn tick(&mut self) {
+        let now = self.cx.now;
+        let election = self.cx.settings.election;
+        for evidence in self.crashes.0.values_mut() {
+            evidence.witnesses.retain(|_, (at, _)| now.since(*at) < election);
+        }
+        self.campaign_if_first(true);
+    }
+
+    /// Returns the valid reports about a member by their witnesses, if these are a quorum.
+    fn confirmed(&self, member: NodeId) -> Option<VecMap<NodeId, CrashReport>> {
+        let witnesses = &self.crashes.0.get(&member)?.witnesses;
+        let heard_at = self.cx.peers.by_id.get(&member).and_then(|peer| peer.last_heard);
+        let own_at = witnesses.get(&self.cx.identity.node).map(|(at, _)| *at);
+        let valid = witnesses.iter().filter(|(_, (at, _))| heard_at <= own_at.max(Some(*at)));
+        let valid: VecMap<_, _> = valid.map(|(id, (_, report))| (*id, *report)).collect();
+        self.machine.conf().is_quorum(|id| valid.contains_key(&id)).then_some(valid)
+    }
+
+    /// Campaigns if the leader of this term is gone, and no other witness has a more current log.
+    ///
+    /// Two members with different sets of witnesses could split the vote. So this waits for all
+    /// voters that are not gone too, or else for the next tick.
+    fn campaign_if_first(&mut self, is_tick: bool) {
+        let leader = self.leader_history.leader_of(self.consensus.role().term);
+        let Some(reports) = leader.and_then(|leader| self.confirmed(leader)) else { return };
+        let conf = self.machine.conf();
+        let is_known = |id| reports.contains_key(&id) || self.confirmed(id).is_some();
+        let is_complete = conf.members().filter(|id| conf.is_voter(*id)).all(is_known);
+        let first = reports.iter().max_by_key(|(id, report)| (report.last_entry, Reverse(**id)));
+        if (is_complete || is_tick) && first.is_some_and(|(id, _)| *id == self.cx.identity.node) {
+            self.consensus.campaign_if_leaderless();
+        }
+    }
+
+    /// Ends the tied leases of the members that are gone, if this member leads.
+    pub fn end_tied_leases(&mut self) {
+        let processes = self.machine.leases().processes();
+        if !self.cx.is_leader() || self.crashes.0.values().all(|it| it.witnesses.is_empty()) {
+            return;
+        }
+        for member in self.machine.members().iter() {
+            let process = LeaseProcess::of_member(member.id, member.boot);
+            if self.confirmed(member.id).is_none() || !processes.is_running(&process) {
+                continue;
+            }
+            self.crashes.0.get_mut(&member.id).expect("it is confirmed").witnesses.clear();
+            let command = Command::ProcessGone { process, link: 0, grace: 0 };
+            // If there are too many pending writes, the next reports try again.
+            self.writes.push_internal(self.cx, WriteOwner::Internal, command.encode());
+            let peer = member.name.clone();
+            self.cx.report(move |cluster, member| {
+                tracing::info!(%cluster, member, peer, "a member has crashed: ending its sessions");
+            });
+        }
+    }
+}

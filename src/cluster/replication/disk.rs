@@ -1,0 +1,353 @@
+//! Slow and full disks: members without room for new entries, and what their cluster does.
+//!
+//! Only a snapshot frees the log, and it needs space first. So a member stops taking data while its
+//! next snapshot and a margin still fit ([`DiskSpace`]). If something else fills the disk, the log
+//! still has a reserve (`src/storage/wal/segment.rs`). Each member reports its [`DiskRoom`] to the
+//! leader:
+//!
+//! | a majority has room for | what happens |
+//! |---|---|
+//! | data | it continues, also without the others |
+//! | cleanup | only writes that add no data, or free more than they add, succeed |
+//! | renewals | only renewals and the small internal writes of the leader's node use the reserves |
+//!
+//! A member with less room than a majority takes entries, and compacts the history, only while its
+//! next snapshot fits. After that, it transfers its leadership, and fails all writes of its own
+//! callers, because it would never learn their results.
+//!
+//! Reports are repeated with every tick, and expire after an election timeout. The cluster
+//! therefore resumes automatically when there is room again.
+
+use super::context::Context;
+use crate::base::ids::{Index, NodeId};
+use crate::base::time::Instant;
+use crate::cluster::consensus::Message;
+use crate::cluster::envelope::EnvelopeBody;
+use crate::cluster::io::Output;
+use crate::requests::quota::is_cleanup;
+use crate::state_machine::{Command, StateMachine};
+
+/// The largest append that may use the reserve of the log, which has up to 1 MiB.
+const MAX_RESERVE_APPEND_BYTES: usize = 16 << 10;
+
+/// The writes for which a disk has room. Each kind includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskRoom {
+    Renewals,
+    /// Deletions, compactions, leases, locks and claims.
+    Cleanup,
+    Data,
+}
+
+impl DiskRoom {
+    pub fn allows(self, command: &Command, machine: &StateMachine) -> bool {
+        match self {
+            Self::Renewals => {
+                matches!(command, Command::Renew { .. } | Command::ProcessConnected { .. })
+            }
+            Self::Cleanup => is_cleanup(&machine.reader(), command),
+            Self::Data => true,
+        }
+    }
+}
+
+/// The room of a member or of a majority, and when it was reported.
+pub type DiskReport = (DiskRoom, Instant);
+
+/// The free space of this member, compared with what its next snapshot needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskSpace {
+    #[default]
+    Ample,
+    /// The member takes its snapshots early.
+    Tight,
+    /// The snapshot fits, but not the whole margin. The member accepts no data from its callers.
+    Low,
+    /// Less than a quarter of the margin is left.
+    Exhausted,
+}
+
+/// The state of the disks, as far as this member knows it.
+#[derive(Debug, Default)]
+pub struct DiskState {
+    /// `None` if the free space is unknown.
+    pub free_bytes: Option<u64>,
+    pub space: DiskSpace,
+    /// The part of the free space that further entries may take.
+    spare_bytes: Option<u64>,
+    /// When an append last needed more than that, within the last election timeout.
+    exceeded_at: Option<Instant>,
+    /// When the last measurement was requested.
+    measured_at: Instant,
+    /// Whether the log has no room, and whether too many values wait for a snapshot.
+    is_log_full: bool,
+    is_snapshot_overdue: bool,
+    /// Whether a log sync is overdue, and whether committed entries wait too long for their values.
+    is_sync_overdue: bool,
+    is_apply_overdue: bool,
+    /// Since when one of these two is true.
+    overdue_since: Option<Instant>,
+    /// Since when this member has taken no entries for lack of room.
+    rejecting_since: Option<Instant>,
+    /// The last report that no majority has room for data. Followers learn this from the leader.
+    majority: Option<DiskReport>,
+}
+
+impl DiskState {
+    /// Records that the running log sync is overdue, or that it has completed.
+    pub fn set_overdue(&mut self, cx: &Context, is_overdue: bool) {
+        if is_overdue && !self.is_sync_overdue {
+            cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, "the disk is too slow: a log write has not completed"
+                );
+            });
+        } else if !is_overdue && self.is_sync_overdue {
+            cx.report(move |cluster, member| {
+                tracing::info!(%cluster, member, "the disk has completed the slow log write");
+            });
+        }
+        self.is_sync_overdue = is_overdue;
+        self.update(cx);
+    }
+
+    /// Records whether the member lags with its snapshots or with its entries. Runs once per tick.
+    ///
+    /// It then takes no new entries, as with a full or a slow disk, so its memory stays bounded.
+    pub fn set_backlog(&mut self, cx: &Context, is_snapshot_overdue: bool, is_apply_overdue: bool) {
+        let was_lagging = self.is_snapshot_overdue || self.is_apply_overdue;
+        self.is_snapshot_overdue = is_snapshot_overdue;
+        self.is_apply_overdue = is_apply_overdue;
+        if (is_snapshot_overdue || is_apply_overdue) && !was_lagging {
+            let waiting =
+                if is_snapshot_overdue { "values for a snapshot" } else { "entries for values" };
+            cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, waiting, "the history files hold up new entries");
+            });
+        }
+        self.update(cx);
+    }
+
+    fn update(&mut self, cx: &Context) {
+        let is_overdue = self.is_sync_overdue || self.is_apply_overdue;
+        self.overdue_since = self.overdue_since.or(Some(cx.now)).filter(|_| is_overdue);
+    }
+
+    /// Returns whether the member must take no entries for now, because its disk is slow.
+    pub fn is_overdue(&self) -> bool {
+        self.overdue_since.is_some()
+    }
+
+    /// Returns since when, and why, the disk keeps this member from learning of new writes.
+    pub fn outage(&self) -> Option<(Instant, &'static str)> {
+        let full = self.rejecting_since.map(|since| (since, "the disk of this member is full"));
+        full.or(self.overdue_since.map(|since| (since, "the disk of this member is too slow")))
+    }
+
+    /// Returns whether this member takes no entries for lack of room.
+    pub fn is_rejecting(&self) -> bool {
+        self.rejecting_since.is_some()
+    }
+
+    /// Returns whether the disk of this member has no room for data.
+    pub fn is_full(&self) -> bool {
+        self.own_room() < DiskRoom::Data
+    }
+
+    fn own_room(&self) -> DiskRoom {
+        if self.is_log_full || self.is_snapshot_overdue {
+            DiskRoom::Renewals
+        } else if self.space >= DiskSpace::Low || self.exceeded_at.is_some() {
+            DiskRoom::Cleanup
+        } else {
+            DiskRoom::Data
+        }
+    }
+
+    /// Records that the log has no room for its reserve, or has room again.
+    pub fn set_full(&mut self, cx: &Context, is_full: bool) {
+        self.is_log_full = is_full;
+        cx.report(move |cluster, member| {
+            if is_full {
+                tracing::warn!(%cluster, member, "the disk is full: this member takes no entries");
+            } else {
+                tracing::info!(%cluster, member, "the disk has room again");
+            }
+        });
+    }
+
+    /// Compares the free space with the size of the next snapshot. `saved` is the last one.
+    pub fn set_needed(&mut self, cx: &mut Context, snapshot_bytes: u64, saved: Index) {
+        let Some(free_bytes) = self.free_bytes else { return };
+        let margin = cx.settings.disk_margin_bytes;
+        let was_low = self.space >= DiskSpace::Low;
+        // The state ends at a higher limit than it begins, so that it does not alternate.
+        let needed_bytes = snapshot_bytes + margin + if was_low { margin / 8 } else { 0 };
+        self.spare_bytes = Some(free_bytes.saturating_sub(snapshot_bytes + margin / 8));
+        self.space = match free_bytes {
+            free if free < snapshot_bytes + margin / 4 => DiskSpace::Exhausted,
+            free if free < needed_bytes => DiskSpace::Low,
+            free if free < 4 * snapshot_bytes + 2 * margin => DiskSpace::Tight,
+            _ => DiskSpace::Ample,
+        };
+        if self.space > DiskSpace::Ample
+            && cx.now.since(self.measured_at) >= cx.settings.election / 4
+        {
+            self.measured_at = cx.now;
+            cx.push(Output::ReleaseLog(saved));
+        }
+        if self.space >= DiskSpace::Low && !was_low {
+            cx.push(Output::RemoveUnused);
+            cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, free_bytes, needed_bytes,
+                    "the disk is nearly full: this member accepts no data"
+                );
+            });
+        } else if self.space < DiskSpace::Low && was_low {
+            cx.report(
+                |cluster, member| tracing::info!(%cluster, member, "the disk has room again"),
+            );
+        }
+    }
+
+    /// Handles the report of another member that its disk is full, or of the leader that no
+    /// majority has room.
+    pub fn on_report(&mut self, cx: &mut Context, from: NodeId, allows_cleanup: bool) {
+        let report = (if allows_cleanup { DiskRoom::Cleanup } else { DiskRoom::Renewals }, cx.now);
+        if cx.is_leader() {
+            let is_member = cx.peers.is_member(from);
+            if let Some(peer) = cx.peers.by_id.get_mut(&from).filter(|_| is_member) {
+                peer.disk_report = Some(report);
+            }
+        } else if cx.role.leader == Some(from) {
+            self.majority = Some(report);
+        }
+    }
+
+    /// Returns whether the running log sync has been overdue for an election timeout.
+    pub fn is_stalled(&self, cx: &Context) -> bool {
+        self.overdue_since.is_some_and(|since| cx.now.since(since) >= cx.settings.election)
+    }
+
+    /// Returns the room that a majority of the members has.
+    pub fn majority_room(&self, cx: &Context) -> DiskRoom {
+        reported_room(cx, self.majority)
+    }
+
+    /// Returns whether this member takes no entries, and leaves them to a majority with more room.
+    fn rejects_entries(&self, cx: &Context) -> bool {
+        (self.own_room() == DiskRoom::Renewals || self.space == DiskSpace::Exhausted)
+            && self.majority_room(cx) > self.own_room()
+    }
+
+    /// Returns whether this member lacks room, and would learn of a compaction.
+    pub fn needs_compaction(&self, cx: &Context) -> bool {
+        self.space >= DiskSpace::Low
+            && self.own_room() == DiskRoom::Cleanup
+            && !self.rejects_entries(cx)
+    }
+
+    /// Returns the room for the writes of callers on this member, and why it has none for data.
+    pub fn refusal(&self, cx: &Context) -> Option<(DiskRoom, &'static str)> {
+        let room = self.own_room().min(self.majority_room(cx));
+        let reason = match self.own_room() {
+            _ if room == DiskRoom::Data => return None,
+            DiskRoom::Renewals if self.is_log_full => "the disk of this member is full",
+            DiskRoom::Renewals => "this member cannot save its new values in a snapshot",
+            DiskRoom::Cleanup => "the disk of this member is nearly full",
+            DiskRoom::Data => "no majority of the members has room on its disk",
+        };
+        Some((if self.rejects_entries(cx) { DiskRoom::Renewals } else { room }, reason))
+    }
+
+    /// Reserves the room for the entries of an append. Returns false if there is none.
+    ///
+    /// Only small appends, such as renewals, may use the reserve of the log. A large one could fill
+    /// it, and then the member could not even store its vote.
+    ///
+    /// A member that lags receives data that the others had room for. It takes that data only while
+    /// its next snapshot fits, even if no majority has more room by now.
+    pub fn reserve(&mut self, cx: &Context, append: &Message) -> bool {
+        let bytes = append.size_hint();
+        // The entries take space in the log, and then a quarter more in a history file.
+        let needed = bytes as u64 * 9 / 4;
+        let is_affordable =
+            self.spare_bytes.is_none_or(|spare| needed <= spare) || !append.has_committed_entries();
+        let fits = bytes <= MAX_RESERVE_APPEND_BYTES
+            || (self.own_room() > DiskRoom::Renewals && is_affordable);
+        let is_accepted = fits && !self.rejects_entries(cx);
+        if is_accepted {
+            self.spare_bytes = self.spare_bytes.map(|spare| spare.saturating_sub(needed));
+        } else if !is_affordable {
+            self.exceeded_at = Some(cx.now);
+        }
+        is_accepted
+    }
+
+    /// Reports full disks to the other members. Runs once per tick, and when this disk changes.
+    ///
+    /// Returns whether this leader must transfer its leadership, because a majority has more room.
+    pub fn report(&mut self, cx: &mut Context, voters: &[NodeId]) -> bool {
+        self.exceeded_at.take_if(|at| cx.now.since(*at) >= cx.settings.election);
+        let own = self.own_room();
+        let is_rejecting = self.exceeded_at.is_some() || self.rejects_entries(cx);
+        self.rejecting_since = self.rejecting_since.or(Some(cx.now)).filter(|_| is_rejecting);
+        let body = |room| EnvelopeBody::DiskFull { allows_cleanup: room == DiskRoom::Cleanup };
+        if !cx.is_leader() {
+            if let Some(leader) = cx.role.leader.filter(|_| self.is_full()) {
+                cx.send(leader, &body(own));
+            }
+            return false;
+        }
+        let has_report = cx.peers.by_id.values().any(|peer| peer.disk_report.is_some());
+        let room =
+            if self.is_full() || has_report { self.count_room(cx, voters) } else { Some(own) };
+        // If too few members are active to tell, the last report holds until it expires.
+        let Some(room) = room else { return false };
+        self.majority = (room < DiskRoom::Data).then_some((room, cx.now));
+        if self.majority.is_some() {
+            cx.peers.others().into_iter().for_each(|id| cx.send(id, &body(room)));
+        }
+        self.rejects_entries(cx)
+    }
+
+    /// Returns the room that a majority of the voters has. `None` if too few of them respond.
+    ///
+    /// A member counts as full only after its own report, and as missing only after an election
+    /// timeout of silence. Otherwise a late heartbeat could make the cluster refuse writes.
+    fn count_room(&self, cx: &Context, voters: &[NodeId]) -> Option<DiskRoom> {
+        let others = voters.iter().filter(|id| **id != cx.identity.node && !cx.peers.is_lost(**id));
+        let rooms = others.map(|id| peer_room(cx, *id)).chain([self.own_room()]);
+        let has_majority =
+            |room: &DiskRoom| rooms.clone().filter(|it| it >= room).count() > voters.len() / 2;
+        [DiskRoom::Data, DiskRoom::Cleanup, DiskRoom::Renewals].into_iter().find(has_majority)
+    }
+}
+
+/// Removes the entries of an append if a member with a full disk has just received them.
+///
+/// Consensus repeats an append after each heartbeat, and each read round sends a heartbeat.
+pub fn limit_repetitions(cx: &mut Context, to: NodeId, message: &mut Message) {
+    if let Some(first) = message.first_index()
+        && peer_room(cx, to) < DiskRoom::Data
+        && let Some(peer) = cx.peers.by_id.get_mut(&to)
+    {
+        let (previous, sent_at) = peer.last_append;
+        if first == previous && cx.now.since(sent_at) < cx.settings.election / 4 {
+            message.remove_entries();
+        } else {
+            peer.last_append = (first, cx.now);
+        }
+    }
+}
+
+/// Returns the room that a member has recently reported to this leader.
+pub fn peer_room(cx: &Context, id: NodeId) -> DiskRoom {
+    reported_room(cx, cx.peers.by_id.get(&id).and_then(|peer| peer.disk_report))
+}
+
+fn reported_room(cx: &Context, report: Option<DiskReport>) -> DiskRoom {
+    let recent = report.filter(|(_, at)| cx.now.since(*at) < cx.settings.election);
+    recent.map_or(DiskRoom::Data, |(room, _)| room)
+}

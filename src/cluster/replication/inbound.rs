@@ -1,0 +1,179 @@
+//! The boundary for envelopes: checks each one, and passes its body to the responsible component.
+//!
+//! Every number in an envelope can be stale or hostile, and none may cause a panic:
+//!
+//! | numbers | check |
+//! |---|---|
+//! | terms and indexes of Raft messages | `consensus/check.rs` |
+//! | the position and the configuration of an offered snapshot | here, before the file is stored |
+//! | offsets of chunks | against the size of the file, in `snapshots/` |
+//! | sizes and numbers of pieces | when they are decoded, in `envelope.rs` |
+//! | positions of records | when they are decoded; records against their stubs or their list |
+//! | numbers in commands | when they are applied, by the state machine |
+//! | read indexes, versions of views, acknowledged entries, hashes | none: they are only compared |
+
+use bytes::Bytes;
+
+use super::Replica;
+use super::ServingState;
+use super::context::Context;
+use super::crashes::CrashReport;
+use super::disk::DiskState;
+use super::reads::{PendingReads, ReadWaiter};
+use super::snapshots::Snapshots;
+use super::state_checks::HashReport;
+use crate::base::application_code::log_event;
+use crate::base::ids::NodeId;
+use crate::cluster::consensus::{self, Consensus, Message, StepError};
+use crate::cluster::envelope::{Envelope, EnvelopeBody};
+use crate::cluster::members::{Admission, Hello, ProgressReport, ReplicaEnd};
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::PositionList;
+use crate::state_machine::StateMachine;
+
+/// The numbers of dropped envelopes, by reason.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DroppedEnvelopes {
+    /// The sender is not a member, or the incarnation (the random id of the data directory) of the
+    /// sender or the receiver is not the expected one.
+    pub identity: u64,
+    /// The body cannot be decoded, or this sender may not send it.
+    pub malformed: u64,
+    /// Consensus rejected the Raft message.
+    pub invalid: u64,
+}
+
+/// An accepted message that concerns several components, so that the replica must handle it.
+pub enum ReplicaMessage {
+    Hello(Box<Hello>),
+    Progress(ProgressReport),
+    Crash(CrashReport),
+    Forward(Vec<Bytes>),
+    FetchRecords { request: u64, positions: PositionList },
+    Records { request: u64, records: Bytes },
+    Hash { report: HashReport, wants_reply: bool },
+}
+
+/// Checks and dispatches envelopes. See the module documentation.
+pub struct EnvelopeHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    disk: &'a mut DiskState,
+    reads: &'a mut PendingReads,
+    consensus: &'a mut Consensus,
+    snapshots: &'a mut Snapshots,
+    admission: &'a mut Admission,
+}
+
+impl<'a> EnvelopeHandler<'a> {
+    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, disk, reads, .. } = node;
+        let Replica { consensus, snapshots, admission, .. } = replica;
+        Self { cx, machine, disk, reads, consensus, snapshots, admission }
+    }
+
+    /// Takes the body out of an envelope, and drops it, handles it or returns it.
+    pub fn handle(&mut self, envelope: &mut Envelope) -> Result<Option<ReplicaMessage>> {
+        if !envelope.is_hello() && !self.cx.settings.formats.contains(envelope.format) {
+            self.cx.counters.dropped.malformed += 1;
+            return Ok(None);
+        }
+        if !self.check_identities(envelope) {
+            self.cx.counters.dropped.identity += 1;
+            return Ok(None);
+        }
+        let Ok(body) = envelope.take_body() else {
+            self.cx.counters.dropped.malformed += 1;
+            return Ok(None);
+        };
+        let Self { cx, disk, reads, snapshots, .. } = self;
+        let from = envelope.from;
+        match body {
+            EnvelopeBody::Hello(hello) => return Ok(Some(ReplicaMessage::Hello(hello))),
+            _ if !self.admission.is_admitted() => {}
+            EnvelopeBody::Progress(report) => return Ok(Some(ReplicaMessage::Progress(report))),
+            EnvelopeBody::Crash(report) => return Ok(Some(ReplicaMessage::Crash(report))),
+            // Entries that the disk cannot store now would accumulate in memory. The leader sends
+            // them again, or a snapshot in their place.
+            EnvelopeBody::Raft(message) if message.is_append() && disk.is_overdue() => {}
+            EnvelopeBody::Raft(mut message) => {
+                if message.is_append() && !disk.reserve(cx, &message) {
+                    message.remove_entries();
+                }
+                self.step(from, message)?;
+            }
+            EnvelopeBody::Forward(writes) => return Ok(Some(ReplicaMessage::Forward(writes))),
+            EnvelopeBody::FetchRecords { request, positions } => {
+                return Ok(Some(ReplicaMessage::FetchRecords { request, positions }));
+            }
+            EnvelopeBody::Records { request, records } => {
+                return Ok(Some(ReplicaMessage::Records { request, records }));
+            }
+            EnvelopeBody::ReadIndex { request } => {
+                if cx.is_leader() {
+                    reads.push(cx, ReadWaiter::Peer { id: from, request });
+                }
+            }
+            EnvelopeBody::ReadIndexResponse { request, index } => {
+                if !cx.is_leader() {
+                    reads.on_round_confirmed(cx, request, index);
+                }
+            }
+            EnvelopeBody::Hash { report, wants_reply } => {
+                return Ok(Some(ReplicaMessage::Hash { report, wants_reply }));
+            }
+            EnvelopeBody::DiskFull { allows_cleanup } => disk.on_report(cx, from, allows_cleanup),
+            EnvelopeBody::SnapshotOffer { transfer, term, file } => {
+                if consensus::is_valid_offer(term, &file.metadata)
+                    && cx.settings.formats.contains(file.format)
+                {
+                    snapshots.on_offer(cx, self.machine.applied().0, from, transfer, term, file);
+                } else {
+                    cx.counters.dropped.malformed += 1;
+                }
+            }
+            EnvelopeBody::Chunk { transfer, offset, bytes } => {
+                snapshots.on_chunk(cx, from, transfer, offset, bytes);
+            }
+            EnvelopeBody::ChunkAck { transfer, stored_bytes, stage } => {
+                snapshots.on_ack(cx, from, transfer, stored_bytes, stage);
+            }
+            EnvelopeBody::Piece(piece) => {
+                if let Some((kind, body)) = cx.peers.add_piece(from, piece, cx.now) {
+                    *envelope = envelope.clone().with_body(kind, body);
+                    return self.handle(envelope);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Passes a Raft message to consensus. Fails if the logs of the members have diverged.
+    pub fn step(&mut self, from: NodeId, message: Message) -> Result<()> {
+        match self.consensus.step(from, message) {
+            Ok(()) => {}
+            Err(StepError::Invalid(reason)) => {
+                log_event(
+                    move || tracing::debug!(%from, reason, "dropped an invalid Raft message"),
+                );
+                self.cx.counters.dropped.invalid += 1;
+            }
+            Err(StepError::EntriesLost(_)) => self.admission.end(ReplicaEnd::Outdated),
+            Err(StepError::Fatal(reason)) => return Err(Error::new(ErrorKind::Halted, reason)),
+        }
+        Ok(())
+    }
+
+    /// Returns whether this node accepts an envelope with this sender and this receiver.
+    fn check_identities(&mut self, envelope: &Envelope) -> bool {
+        // This node may have become another member since the envelope arrived.
+        let own = self.cx.identity.node;
+        let peers = &mut self.cx.peers;
+        if envelope.is_hello() {
+            envelope.from != own
+                && (!peers.is_member(envelope.from) || peers.is_verified(envelope.from))
+        } else {
+            envelope.to == own && peers.check_sender(envelope, self.cx.now)
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Changes of the leader: the leaders that this member has known, and transfers of the leadership.
+
+use super::Replica;
+use super::ServingState;
+use super::context::Context;
+use super::disk::peer_room;
+use crate::base::ids::{NodeId, Term};
+use crate::base::time::Instant;
+use crate::cluster::consensus::Consensus;
+use crate::cluster::io::{RequestId, Response};
+use crate::error::{Error, ErrorKind};
+use crate::requests::AgentContext;
+use crate::state_machine::StateMachine;
+
+/// The leaders that this member has known.
+#[derive(Debug, Default)]
+pub struct LeaderHistory {
+    last: Option<(NodeId, Term)>,
+    /// How often `last` has changed.
+    pub changes: u64,
+    /// When this member last knew a leader, or when it started. `None` before the first input.
+    pub last_known_at: Option<Instant>,
+    /// Whether the last event reported that there is no leader.
+    pub is_missing: bool,
+}
+
+impl LeaderHistory {
+    /// Returns the leader of the current term, even if this member has forgotten it since.
+    pub fn leader_of(&self, term: Term) -> Option<NodeId> {
+        self.last.filter(|last| last.1 == term).map(|last| last.0)
+    }
+
+    /// Returns whether there has been no leader for three election timeouts.
+    pub fn update(&mut self, cx: &Context) -> bool {
+        let last_known_at = self.last_known_at.filter(|_| cx.role.leader.is_none());
+        let last_known_at = *self.last_known_at.insert(last_known_at.unwrap_or(cx.now));
+        let is_missing = cx.now.since(last_known_at) >= cx.settings.election * 3;
+        if is_missing && !self.is_missing {
+            cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, "the cluster has no leader, so writes have to wait"
+                );
+            });
+        }
+        self.is_missing = is_missing;
+        is_missing
+    }
+
+    /// Reports a new leader, a new term of the same leader, or the return of a missing leader.
+    pub fn on_role_changed(&mut self, cx: &Context) {
+        let Some(leader) = cx.role.leader.map(|leader| (leader, cx.role.term)) else { return };
+        let is_new = self.last.replace(leader) != Some(leader);
+        self.changes += u64::from(is_new);
+        if is_new || self.is_missing {
+            let (leader, term) = (cx.peers.name(leader.0), leader.1);
+            cx.report(move |cluster, member| {
+                tracing::info!(%cluster, member, leader, %term, "the cluster has a leader");
+            });
+        }
+    }
+}
+
+/// A transfer of the leadership for which a caller waits.
+#[derive(Debug)]
+pub struct LeadershipTransfer {
+    request_id: RequestId,
+    to: NodeId,
+    deadline: Instant,
+}
+
+/// Starts and ends transfers of the leadership.
+pub struct LeadershipHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    consensus: &'a mut Consensus,
+    transfer: &'a mut Option<LeadershipTransfer>,
+}
+
+impl<'a> LeadershipHandler<'a> {
+    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, .. } = node;
+        let Replica { consensus, transfer, .. } = replica;
+        Self { cx, machine, consensus, transfer }
+    }
+
+    /// Starts a transfer for a caller.
+    pub fn start_transfer(&mut self, request_id: RequestId, to: NodeId, deadline: Instant) {
+        let cx = &mut *self.cx;
+        if !cx.is_leader() {
+            refuse_transfer(cx, request_id);
+        } else if !self.machine.conf().voters.contains(&to) {
+            let text = format!("member {to} cannot become leader: it is not a voter");
+            cx.respond(request_id, Response::Failed(Error::invalid(text)));
+        } else if to == cx.identity.node {
+            cx.respond(request_id, Response::Done);
+        } else if self.transfer.is_some() {
+            let text = "another leadership transfer is in progress";
+            cx.fail(request_id, ErrorKind::Unavailable, text);
+        } else if let Err(error) = self.consensus.transfer_leadership(to) {
+            cx.respond(request_id, Response::Failed(error));
+        } else {
+            // Consensus cancels the transfer after one election timeout. An election that the
+            // target has started by then needs a little more time.
+            let deadline = deadline.min(cx.now.after(cx.settings.election * 2));
+            cx.add_deadline(deadline);
+            *self.transfer = Some(LeadershipTransfer { request_id, to, deadline });
+        }
+    }
+
+    /// Ends the transfer if its target leads now, or if this member has won another election.
+    pub fn on_role_changed(&mut self, previous_term: Term) {
+        let Some(leader) = self.cx.role.leader else { return };
+        let is_new_leader = self.cx.is_leader() && previous_term != self.cx.role.term;
+        if let Some(transfer) = self.transfer.take_if(|it| leader == it.to || is_new_leader) {
+            if leader == transfer.to {
+                return self.cx.respond(transfer.request_id, Response::Done);
+            }
+            let text = format!("member {leader} became leader, not member {}", transfer.to);
+            self.cx.fail(transfer.request_id, ErrorKind::Unavailable, text);
+        }
+    }
+
+    /// Fails the transfer, because this replica ends.
+    pub fn cancel(&mut self) {
+        self.transfer.take().into_iter().for_each(|it| refuse_transfer(self.cx, it.request_id));
+    }
+
+    /// Fails the transfer if its deadline has passed.
+    pub fn expire(&mut self) {
+        if let Some(transfer) = self.transfer.take_if(|it| self.cx.has_passed(it.deadline)) {
+            let text = format!("the leadership transfer to member {} timed out", transfer.to);
+            self.cx.fail(transfer.request_id, ErrorKind::Timeout, text);
+        }
+    }
+}
+
+/// Fails the request for a transfer on a node that does not lead.
+pub fn refuse_transfer(cx: &mut Context, request_id: RequestId) {
+    let leader = cx.role.leader.map_or("none".to_owned(), |id| id.to_string());
+    let text = format!("only the leader can transfer the leadership (leader: {leader})");
+    cx.fail(request_id, ErrorKind::Unavailable, text);
+}
+
+/// Transfers the leadership to the best other member, if this member leads and there is one.
+pub fn resign(cx: &Context, machine: &StateMachine, consensus: &mut Consensus) {
+    if let Some(to) = successor(cx, machine, consensus) {
+        drop(consensus.transfer_leadership(to));
+    }
+}
+
+/// Returns the most up-to-date active voter that is not closing, if possible with room on its disk.
+///
+/// `None` if this member does not lead.
+pub fn successor(cx: &Context, machine: &StateMachine, consensus: &Consensus) -> Option<NodeId> {
+    let stays = |id| machine.members().get(id).is_some_and(|it| !it.candidacy.is_closing);
+    let peers = consensus.status().peers.into_iter();
+    peers
+        .filter(|peer| peer.is_active && machine.conf().voters.contains(&peer.id) && stays(peer.id))
+        .max_by_key(|peer| (peer_room(cx, peer.id), peer.matched))
+        .map(|peer| peer.id)
+}

@@ -1,0 +1,173 @@
+//! The leader's part of the replicated lease clock, by which leases expire and jobs become due.
+//!
+//! Only the leader advances the clock, by ticks that it appends to its own log. A tick contains the
+//! time since the previous tick, as measured by the leader's own clock. Ticks from other members
+//! are rejected.
+//!
+//! ```text
+//!   leader A    tick +300  grant 7     tick +4000  renew 7       fails
+//!   follower B     applied here           applied here ──────────────── B leads ─ tick +2500
+//!                                                   └ time since then ───────────┘
+//! ```
+//!
+//! A new leader measures from the moment at which it applied the last tick. It never counts too
+//! much time, because it applied that tick after the old leader had proposed it. It may count too
+//! little, and leases then last longer than their TTL. Two periods are not counted:
+//! - The time between the proposal of the last tick and its application on the new leader. It is
+//!   usually short. If the new leader was restarted or has installed a snapshot since that tick, it
+//!   can be up to [`TICK_INTERVAL`] plus the duration of the election.
+//! - The part of a period without ticks that exceeds the maximum of one tick
+//!   ([`MAX_TICK_ADVANCE`]). Without this maximum, a leader that continues after an hour's
+//!   stop would end all leases at once.
+//!
+//! Time is left out at most once for each change of the leader.
+//!
+//! Invariants:
+//! * A leader proposes ticks only after it has applied all entries from before its term. Otherwise
+//!   it would count the time of an unapplied tick again.
+//! * If a leader that proposes ticks proposes a command that reads the clock, the batch of entries
+//!   starts with a tick.
+//! * Without leases and without deadlines of jobs, no periodic ticks are proposed.
+//! * A periodic tick is proposed only when no other tick is in flight.
+
+use std::time::Duration;
+
+use crate::base::ids::Term;
+use crate::base::time::Instant;
+use crate::state_machine::TickDemand;
+
+/// The interval of periodic ticks, in election timeouts.
+///
+/// A new leader may miss up to this much time after the last tick.
+const TICK_INTERVAL: u32 = 10;
+
+/// The maximum time in one tick, in election timeouts: enough for an interval and an election.
+const MAX_TICK_ADVANCE: u32 = 2 * TICK_INTERVAL;
+
+/// The state that decides when to propose a tick. See the module documentation.
+#[derive(Debug)]
+pub struct LeaseTicker {
+    election: Duration,
+    /// When the last tick was applied on this member, or the state was opened or replaced.
+    applied_at: Instant,
+    /// Set while this member leads and has applied an entry of its term.
+    leader_clock: Option<LeaderClock>,
+    /// The earliest time of the next periodic tick, after the log has rejected one.
+    retry_at: Instant,
+}
+
+/// The lease clock of a leader, as it will be when all proposed ticks are applied.
+#[derive(Clone, Copy, Debug)]
+struct LeaderClock {
+    term: Term,
+    clock: u64,
+    /// The local time at which the lease clock has the value `clock`.
+    at: Instant,
+    /// The number of ticks of this term that are not applied yet.
+    in_flight: u32,
+}
+
+impl LeaseTicker {
+    pub fn new(now: Instant, election: Duration) -> Self {
+        Self { election, applied_at: now, leader_clock: None, retry_at: Instant::default() }
+    }
+
+    /// Records that a tick of a term was applied on this member.
+    pub fn on_applied(&mut self, now: Instant, term: Term) {
+        self.applied_at = now;
+        if let Some(leader_clock) = self.leader_clock.as_mut().filter(|it| it.term == term) {
+            leader_clock.in_flight =
+                leader_clock.in_flight.checked_sub(1).expect("this leader proposed the tick");
+        }
+    }
+
+    /// Measures from `now` after the state was replaced: the time of the last tick is unknown.
+    pub fn on_state_replaced(&mut self, now: Instant) {
+        self.applied_at = now;
+    }
+
+    /// Stops the ticks after this member has lost the leadership, or the term has changed.
+    pub fn stop(&mut self) {
+        self.leader_clock = None;
+    }
+
+    /// Starts the ticks of a leader that has applied everything from before its term.
+    pub fn start(&mut self, term: Term, demand: &TickDemand) {
+        if self.leader_clock.is_none() {
+            let clock = demand.clock.now;
+            let at = self.applied_at;
+            self.leader_clock = Some(LeaderClock { term, clock, at, in_flight: 0 });
+        }
+    }
+
+    /// Returns the milliseconds of the tick to propose before a batch of entries.
+    ///
+    /// `None` if no tick is due and the batch does not read the clock, or if this member
+    /// may not propose ticks.
+    pub fn advance_for_batch(
+        &self,
+        now: Instant,
+        demand: &TickDemand,
+        reads_clock: bool,
+    ) -> Option<u64> {
+        let leader_clock = self.leader_clock?;
+        if !reads_clock && self.next_due(demand).is_none_or(|due| now < due) {
+            return None;
+        }
+        Some(millis(now.since(leader_clock.at).min(self.max_advance())))
+    }
+
+    /// Returns when the next periodic tick is due, if nothing changes before.
+    pub fn next_due(&self, demand: &TickDemand) -> Option<Instant> {
+        let leader_clock = self
+            .leader_clock
+            .filter(|leader_clock| leader_clock.in_flight == 0 && demand.is_running)?;
+        let at = if demand.clock.is_current(leader_clock.term) {
+            let periodic = leader_clock.at.after(self.election * TICK_INTERVAL);
+            demand.next_due.map_or(periodic, |due| {
+                let remaining = Duration::from_millis(due.saturating_sub(leader_clock.clock));
+                leader_clock.at.after(remaining).min(periodic)
+            })
+        } else {
+            // The first tick of a term is due at once: it starts the TTL of the leases that were
+            // granted or renewed in this term before it.
+            leader_clock.at
+        };
+        Some(at.max(self.retry_at))
+    }
+
+    fn max_advance(&self) -> Duration {
+        self.election * MAX_TICK_ADVANCE
+    }
+
+    /// Records that the log accepted a tick.
+    pub fn on_proposed(&mut self, now: Instant, advance: u64) {
+        let max_advance = self.max_advance();
+        let Some(leader_clock) = &mut self.leader_clock else { return };
+        // A fraction of a millisecond counts for the next tick. Time above the maximum never
+        // counts.
+        let is_capped = now.since(leader_clock.at) > max_advance;
+        leader_clock.at =
+            if is_capped { now } else { leader_clock.at.after(Duration::from_millis(advance)) };
+        leader_clock.clock =
+            leader_clock.clock.checked_add(advance).expect("the state machine limits the clock");
+        leader_clock.in_flight += 1;
+    }
+
+    /// Records that the log rejected a batch. Periodic ticks continue at `retry_at`.
+    pub fn on_rejected(&mut self, retry_at: Instant) {
+        self.retry_at = retry_at;
+    }
+
+    /// Returns the milliseconds since the last applied tick, up to the maximum of one tick.
+    pub fn millis_since_applied(&self, now: Instant) -> u64 {
+        millis(now.since(self.applied_at).min(self.max_advance()))
+    }
+}
+
+fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).expect("the span lies between two instants")
+}
+
+#[cfg(test)]
+mod tests;

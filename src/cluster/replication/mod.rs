@@ -1,0 +1,71 @@
+//! The replica: one member of the cluster as a state machine without I/O.
+//!
+//! A [`Replica`] has one identity. Its node (`cluster/lifecycle/`) builds it once, and drops it
+//! when the node heals or halts. The [`ServingState`] outlives it: the data that callers read, and
+//! their pending requests.
+//!
+//! | component | task |
+//! |---|---|
+//! | `inbound` | checks the envelopes from other members |
+//! | `members` | admits this node, and changes the members |
+//! | `writes` | forwards or proposes the pending writes |
+//! | `reads` | runs the read rounds for linearizable reads |
+//! | `consensus` | drives the `raft` crate |
+//! | `apply` | applies committed entries |
+//! | `lease_clock` | advances the replicated clock of the leases |
+//! | `snapshots` | takes snapshots, and transfers them between members |
+//! | `value_reads` | reads values that are not in memory |
+//! | `repair` | scrubs the history files, and repairs them |
+//! | `state_checks` | compares the state with other members |
+//! | `log_cache` | discards applied entries from memory |
+//! | `retention` | compacts automatically |
+//! | `leadership` | transfers the leadership |
+//! | `crashes` | acts on the evidence that another member has crashed |
+//! | `disk` | tracks slow and full disks |
+//!
+//! Each component owns its state. All of them write their outputs into the one queue of the shared
+//! [`Context`], which also contains the settings, the time, the role and the peers. Work that spans
+//! several components has a handler, which borrows only the ones that it needs. `Replica` passes
+//! inputs and results from one component or handler to another.
+//!
+//! Invariants:
+//! * A write gets its response only after the entry was applied and published on this member. An
+//!   entry is applied only when it is durable on this member and on a quorum.
+//! * A message that promises durability (a vote or an acknowledgement) leaves only after
+//!   `Input::Persisted` has confirmed the log write on which the promise depends.
+//! * An error means that the node must halt. Invalid envelopes cause no error: they are dropped and
+//!   counted.
+
+mod apply;
+mod client_responses;
+pub(super) mod context;
+pub(super) mod crashes;
+pub(super) mod disk;
+mod inbound;
+#[cfg(any(test, feature = "internals"))]
+pub mod inspect;
+mod leadership;
+mod lease_clock;
+mod log_cache;
+pub(super) mod peers;
+mod reads;
+mod repair;
+mod replica;
+mod retention;
+mod serving_state;
+mod settings;
+mod snapshots;
+pub(super) mod state_checks;
+mod value_reads;
+mod writes;
+
+pub use self::context::{Context, CoreCounters, DueWork, MemberIdentity};
+pub use self::leadership::successor;
+pub use self::peers::Peers;
+pub use self::replica::{Replica, StoredLog};
+pub use self::retention::{GarbageCollector, RetentionPolicy};
+pub use self::serving_state::ServingState;
+pub use self::settings::ReplicaSettings;
+#[cfg(test)]
+pub use self::settings::test_settings;
+pub use self::value_reads::MAX_VALUE_READS;

@@ -1,0 +1,449 @@
+//! The other members, as this member knows them, and the envelopes to them.
+//!
+//! Members can have different values of `max_message_bytes`. Each envelope therefore contains the
+//! size of the largest envelope that its sender accepts. A message that is too large for its sender
+//! or its receiver is cut into pieces, and each piece has its own envelope:
+//!
+//! ```text
+//! sender                                                 receiver
+//!   append, 2 MiB ──► piece 0 of 33, piece 1 of 33 .. ──► all pieces ──► append, 2 MiB
+//! ```
+//!
+//! Pieces are not acknowledged. If one is lost, the whole message counts as lost, and its sender
+//! repeats it like any other message. The receiver keeps the pieces of the first attempt, and
+//! needs only the missing ones.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use twox_hash::XxHash3_64;
+
+use super::disk::DiskReport;
+use crate::base::ids::{Incarnation, Index, NodeId, Term};
+use crate::base::members::{ClusterView, ViewMember};
+use crate::base::time::Instant;
+use crate::base::vec_map::VecMap;
+use crate::cluster::envelope::{
+    Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, MessagePiece,
+};
+use crate::cluster::io::Output;
+use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES};
+use crate::state_machine::Membership;
+use crate::transport::Peer;
+
+/// The maximum number of nodes outside the view that this member lists at the same time.
+pub const MAX_STRANGERS: usize = 8;
+
+/// For how many ticks the envelopes of a newly listed node do not count.
+///
+/// The transport may have accepted them while it did not know the node, so any other node can have
+/// sent them. The first tick can be in the iteration that lists the node, but the second cannot.
+const UNVERIFIED_TICKS: u8 = 2;
+
+/// The size of the largest message that any member sends, in bytes, with space for its headers.
+pub const MAX_LARGE_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (4 << 10);
+
+/// The maximum number of incomplete messages from one member.
+pub const MAX_INCOMPLETE_MESSAGES: usize = 1_024;
+
+/// A member, or a stranger that receives a reply (`members/strangers.rs`).
+#[derive(Debug, Default)]
+pub struct PeerInfo {
+    pub name: String,
+    pub address: String,
+    /// The data directory that it is bound to.
+    pub incarnation: Option<Incarnation>,
+    /// For a stranger, the time at which this member forgets it again.
+    forget_at: Option<Instant>,
+    /// See [`UNVERIFIED_TICKS`].
+    unverified_ticks: u8,
+    /// Until when its messages go to the address from its last hello instead of the recorded one.
+    pub detour: Option<(Instant, String)>,
+    /// When the last hello of its newest boot arrived, and the count of that boot.
+    pub last_hello: Option<(Instant, u32)>,
+    /// When its last envelope arrived, not counting hellos.
+    pub last_heard: Option<Instant>,
+    /// The last committed entry that it is known to have acknowledged.
+    pub acknowledged: (Index, Term),
+    /// For how long leaders have not heard from it. They count ticks, and pass the sum on.
+    pub absence: Duration,
+    /// The size of the largest envelope that it accepts, in bytes, from its last envelope.
+    max_envelope_bytes: usize,
+    /// Its messages of which some pieces have arrived.
+    pub incoming: IncomingMessages,
+    /// The number of ticks since this leader last saw a response.
+    silent_ticks: u32,
+    /// Whether it has not responded to this leader for an election timeout.
+    pub is_lost: bool,
+    /// When it last reported a full disk to this leader.
+    pub disk_report: Option<DiskReport>,
+    /// The first index and the time of the last append to it while its disk was full.
+    pub last_append: (u64, Instant),
+}
+
+impl PeerInfo {
+    pub fn is_at(&self, name: &str, address: &str) -> bool {
+        self.address == address && self.name == name
+    }
+
+    /// Returns for how long it has not responded, if this leader counts it as lost.
+    ///
+    /// A member that cannot receive still sends envelopes, so its `absence` alone is not enough.
+    pub fn lost_for(&self, tick: Duration) -> Option<Duration> {
+        self.is_lost.then(|| self.absence.max(tick.saturating_mul(self.silent_ticks)))
+    }
+
+    /// Returns the address to which its messages go.
+    pub fn route(&self) -> &str {
+        self.detour.as_ref().map_or(&self.address, |(_, address)| address)
+    }
+}
+
+/// The nodes that this member knows, itself included.
+#[derive(Debug)]
+pub struct Peers {
+    pub address: EnvelopeAddress,
+    /// The members in the state of this member and in `view`, and some strangers.
+    pub by_id: VecMap<NodeId, PeerInfo>,
+    /// The newest view that this member has seen. It may be newer than its own state.
+    pub view: ClusterView,
+    /// A member, and the new address at which this leader is trying to reach it.
+    pub trial: Option<(NodeId, String)>,
+    /// The number of such trials. See [`Hello::round`](crate::cluster::members::Hello::round).
+    pub trial_count: u64,
+    /// The id of this member and the list of the others, as the transport knows them.
+    published: Option<(NodeId, Vec<Peer>)>,
+    /// The number of messages that were cut into pieces.
+    cut_count: u64,
+}
+
+impl Peers {
+    pub fn new(address: EnvelopeAddress, view: ClusterView) -> Self {
+        Self {
+            address,
+            by_id: VecMap::new(),
+            view,
+            trial: None,
+            trial_count: 0,
+            published: None,
+            cut_count: 0,
+        }
+    }
+
+    /// Returns the peers of a member that begins while the transport is already running.
+    pub fn of_new_member(address: EnvelopeAddress, view: ClusterView) -> Self {
+        // No member has the id 0, so the transport receives the next list in any case.
+        Self { published: Some((NodeId::default(), Vec::new())), ..Self::new(address, view) }
+    }
+
+    /// Adopts the members of the state machine, and those of a newer view.
+    pub fn update(&mut self, members: &Membership) {
+        let own = members.view();
+        if own.version >= self.view.version && !own.members.is_empty() {
+            self.view = own.clone();
+        }
+        let view = &self.view;
+        self.by_id.retain(|id, peer| {
+            peer.forget_at.is_some() || own.get(*id).or(view.get(*id)).is_some()
+        });
+        // Members that only the older list contains may still be needed for an election.
+        for member in own.members.iter().filter(|it| view.get(it.id).is_none()).chain(&view.members)
+        {
+            // The first list is there before the transport delivers anything.
+            let unverified_ticks = self.published.as_ref().map_or(0, |_| UNVERIFIED_TICKS);
+            let new = || PeerInfo { unverified_ticks, ..PeerInfo::default() };
+            let peer = self.by_id.get_or_insert_with(member.id, new);
+            if peer.forget_at.is_some() && !peer.is_at(&member.name, &member.address) {
+                *peer = new();
+            }
+            peer.detour.take_if(|_| peer.address != member.address);
+            peer.name.clone_from(&member.name);
+            peer.address.clone_from(&member.address);
+            peer.incarnation = member.incarnation;
+            peer.forget_at = None;
+        }
+    }
+
+    /// Adopts the view of another member if it is newer. [`update`](Self::update) must follow.
+    pub fn adopt(&mut self, view: &ClusterView) {
+        if view.version > self.view.version {
+            let known = std::mem::replace(&mut self.view, view.clone());
+            if view.secrets.is_empty() {
+                self.view.secrets = known.secrets;
+            }
+        }
+    }
+
+    /// Returns whether the view from a stranger is a later view of this cluster.
+    pub fn is_genuine_offer(&self, offered: &ClusterView) -> bool {
+        self.view.secrets.last().is_some_and(|secret| offered.secrets.contains(secret))
+    }
+
+    /// Returns the view for a hello to `to`, without the secrets if that node has left.
+    pub fn view_for(&self, to: NodeId) -> ClusterView {
+        let mut view = self.view.clone();
+        let peer = self.by_id.get(&to);
+        let is_receiver = |it: &ViewMember| {
+            it.id == to || peer.is_some_and(|peer| peer.is_at(&it.name, &it.address))
+        };
+        if !view.members.iter().any(is_receiver) {
+            view.secrets.clear();
+        }
+        view
+    }
+
+    /// Lists a node that is not a member until `forget_at`, unless there are too many.
+    pub fn add_stranger(&mut self, Peer { id, name, address }: Peer, forget_at: Instant) {
+        let count = self.by_id.values().filter(|peer| peer.forget_at.is_some()).count();
+        let forget_at = Some(forget_at);
+        let unverified_ticks = UNVERIFIED_TICKS;
+        match self.by_id.get_mut(&id) {
+            Some(known) if known.is_at(&name, &address) => known.forget_at = forget_at,
+            None if count >= MAX_STRANGERS => {}
+            _ => {
+                let new = PeerInfo { forget_at, unverified_ticks, ..PeerInfo::default() };
+                self.by_id.insert(id, PeerInfo { name, address, ..new });
+            }
+        }
+    }
+
+    /// Counts a tick, and forgets expired strangers and detours. Returns whether there were any.
+    pub fn expire_routes(&mut self, now: Instant) -> bool {
+        let mut has_expired = false;
+        self.by_id.retain(|_, peer| {
+            peer.unverified_ticks = peer.unverified_ticks.saturating_sub(1);
+            let is_forgotten = peer.forget_at.is_some_and(|at| at <= now);
+            has_expired |= is_forgotten | peer.detour.take_if(|(until, _)| *until <= now).is_some();
+            !is_forgotten
+        });
+        has_expired
+    }
+
+    /// Passes the list of the other nodes to the transport, if it has changed.
+    pub fn publish(&mut self, out: &mut VecDeque<Output>) {
+        let others = self.by_id.iter().filter(|(_, peer)| !self.leads_back(peer));
+        let others = others.map(|(id, peer)| {
+            let trial = self.trial.as_ref().filter(|(tried, _)| tried == id).map(|(_, at)| at);
+            Peer::new(*id, &peer.name, trial.map_or(peer.route(), String::as_str))
+        });
+        let current = (self.address.node, others.collect::<Vec<_>>());
+        if self.published.as_ref() != Some(&current) {
+            out.push_back(Output::Members(current.1.clone()));
+            self.published = Some(current);
+        }
+    }
+
+    /// Returns whether `peer` is this member, or the member that this one replaces in place.
+    fn leads_back(&self, peer: &PeerInfo) -> bool {
+        self.by_id.get(&self.address.node).is_some_and(|own| own.is_at(&peer.name, &peer.address))
+    }
+
+    /// Returns whether the transport has checked that the envelopes of `id` are from that node.
+    pub fn is_verified(&self, id: NodeId) -> bool {
+        self.by_id.get(&id).is_some_and(|peer| peer.unverified_ticks == 0 && !self.leads_back(peer))
+    }
+
+    pub fn has_member_at(&self, name: &str, address: &str) -> bool {
+        self.by_id.values().any(|peer| peer.forget_at.is_none() && peer.is_at(name, address))
+    }
+
+    pub fn is_member(&self, id: NodeId) -> bool {
+        self.by_id.get(&id).is_some_and(|peer| peer.forget_at.is_none())
+    }
+
+    /// Returns whether this leader has not heard from a member for an election timeout.
+    pub fn is_lost(&self, id: NodeId) -> bool {
+        self.by_id.get(&id).is_some_and(|peer| peer.is_lost)
+    }
+
+    /// Returns the name of a member, its address if it has none, or nothing if it has left.
+    pub fn name(&self, id: NodeId) -> String {
+        let Some(peer) = self.by_id.get(&id) else { return String::new() };
+        if peer.name.is_empty() { peer.address.clone() } else { peer.name.clone() }
+    }
+
+    /// Returns the ids of the other members.
+    pub fn others(&self) -> Vec<NodeId> {
+        let others = self.by_id.keys().filter(|id| **id != self.address.node);
+        others.copied().filter(|id| self.is_member(*id)).collect()
+    }
+
+    /// Returns whether the envelope is from a member, with the expected incarnations of both sides.
+    ///
+    /// A member with another incarnation has lost its disk, and could vote twice in one term.
+    pub fn check_sender(&mut self, envelope: &Envelope, now: Instant) -> bool {
+        let is_verified = self.is_verified(envelope.from);
+        let Some(peer) = self.by_id.get_mut(&envelope.from) else { return false };
+        if !is_verified
+            || peer.incarnation != Some(envelope.from_incarnation)
+            || envelope.to_incarnation != self.address.incarnation
+        {
+            return false;
+        }
+        peer.max_envelope_bytes = envelope.max_message_bytes;
+        peer.last_heard = Some(now);
+        peer.absence = Duration::ZERO;
+        true
+    }
+
+    /// Adds a piece from a member. If its message is complete, returns the kind and the body.
+    pub fn add_piece(
+        &mut self,
+        from: NodeId,
+        piece: MessagePiece,
+        now: Instant,
+    ) -> Option<(u8, Bytes)> {
+        self.by_id.get_mut(&from)?.incoming.add(piece, now)
+    }
+
+    /// Discards the messages of which no piece has arrived for `timeout`.
+    pub fn expire_pieces(&mut self, now: Instant, timeout: Duration) {
+        for peer in self.by_id.values_mut() {
+            peer.incoming.expire(now, timeout);
+        }
+    }
+
+    /// Returns the size of the largest envelope that both this member and `to` accept, in bytes.
+    pub fn max_envelope_bytes(&self, to: NodeId) -> usize {
+        let accepted = self.by_id.get(&to).map_or(0, |peer| peer.max_envelope_bytes);
+        accepted.max(MIN_MESSAGE_BYTES).min(self.address.max_message_bytes)
+    }
+
+    /// Sends a message, in pieces if it is too large for one envelope.
+    pub fn send(&mut self, to: NodeId, body: &EnvelopeBody, out: &mut VecDeque<Output>) {
+        let incarnation = self.by_id.get(&to).and_then(|peer| peer.incarnation);
+        if incarnation.is_none() && !matches!(body, EnvelopeBody::Hello(_)) {
+            // An invited member accepts nothing else before it is bound to its data directory.
+            return;
+        }
+        let incarnation = incarnation.unwrap_or_default();
+        let lane = body.lane();
+        let max_bytes = self.max_envelope_bytes(to);
+        let envelope = body.seal(&self.address, to, incarnation);
+        if envelope.len() <= max_bytes {
+            return out.push_back(Output::Send { to, lane, envelope });
+        }
+        let key = body.large_message_key();
+        let encoded = envelope.slice(HEADER_BYTES..);
+        for piece in cut(body.kind(), key, &encoded, max_bytes, self.cut_count) {
+            let envelope = EnvelopeBody::Piece(piece).seal(&self.address, to, incarnation);
+            out.push_back(Output::Send { to, lane, envelope });
+        }
+        self.cut_count = self.cut_count.wrapping_add(1);
+    }
+
+    /// Counts a tick of this leader, in which the member `id` was active or not.
+    ///
+    /// Returns whether the member was lost or came back. Ticks are counted instead of time, because
+    /// a process that was paused has not yet processed the responses that arrived meanwhile.
+    pub fn count_tick(&mut self, id: NodeId, is_active: bool, max_silent: u32) -> bool {
+        let Some(peer) = self.by_id.get_mut(&id) else { return false };
+        peer.silent_ticks = if is_active { 0 } else { peer.silent_ticks.saturating_add(1) };
+        let is_lost = peer.silent_ticks >= max_silent;
+        std::mem::replace(&mut peer.is_lost, is_lost) != is_lost
+    }
+
+    /// Forgets what only a leader can know about the other members.
+    pub fn clear_reports(&mut self) {
+        for peer in self.by_id.values_mut() {
+            peer.silent_ticks = 0;
+            peer.is_lost = false;
+            peer.disk_report = None;
+        }
+    }
+}
+
+/// Cuts an encoded message into pieces that fit into envelopes of `max_envelope_bytes`.
+///
+/// `key` distinguishes messages of this kind that differ only in their first piece. The first piece
+/// is not part of the hash, because the start of a message can change when it is repeated, for
+/// example its commit index. Both attempts then have the same id, and their pieces can be combined.
+fn cut(
+    kind: u8,
+    key: u64,
+    body: &Bytes,
+    max_envelope_bytes: usize,
+    attempt: u64,
+) -> Vec<MessagePiece> {
+    let piece_bytes = MessagePiece::max_bytes(max_envelope_bytes);
+    let rest = &body[piece_bytes..];
+    let hash = XxHash3_64::oneshot_with_seed(key, rest);
+    let mut pieces: Vec<_> = (0..)
+        .zip(body.chunks(piece_bytes))
+        .map(|(number, bytes)| MessagePiece {
+            kind,
+            total_bytes: u32::try_from(body.len()).expect("the settings limit a message"),
+            piece_bytes: u32::try_from(piece_bytes).expect("a piece is smaller than its message"),
+            hash,
+            number,
+            bytes: body.slice_ref(bytes),
+        })
+        .collect();
+    // A queue that is too short for all pieces drops the last ones. Start each attempt at another
+    // piece, so that all of them arrive in the end. Multiples of the golden ratio distribute the
+    // starts evenly.
+    let fraction = attempt.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    let start = (fraction * pieces.len() as u64) >> 32;
+    pieces.rotate_left(usize::try_from(start).expect("the start is the number of a piece"));
+    pieces
+}
+
+/// A message of which some pieces have arrived.
+#[derive(Debug)]
+pub struct IncomingMessage {
+    pieces: BTreeMap<u32, MessagePiece>,
+    /// When the newest piece arrived.
+    last_heard: Instant,
+}
+
+impl IncomingMessage {
+    fn bytes(&self) -> usize {
+        self.pieces.values().map(|piece| piece.bytes.len()).sum()
+    }
+}
+
+/// The incomplete messages from one member. The one with the newest piece is the last.
+///
+/// Members send messages without waiting for responses, so several can be incomplete. Their total
+/// size is at most [`MAX_LARGE_MESSAGE_BYTES`].
+#[derive(Debug, Default)]
+pub struct IncomingMessages(pub VecDeque<IncomingMessage>);
+
+impl IncomingMessages {
+    fn add(&mut self, piece: MessagePiece, now: Instant) -> Option<(u8, Bytes)> {
+        let is_same = |message: &IncomingMessage| {
+            message.pieces.values().next().is_some_and(|first| first.is_of_same_message(&piece))
+        };
+        let known = self.0.iter().position(is_same).and_then(|at| self.0.remove(at));
+        let mut message =
+            known.unwrap_or_else(|| IncomingMessage { pieces: BTreeMap::new(), last_heard: now });
+        let kind = piece.kind;
+        let count = piece.count();
+        let total_bytes = piece.total_bytes;
+        message.last_heard = now;
+        message.pieces.insert(piece.number, piece);
+        if message.pieces.len() == count {
+            let mut body = BytesMut::with_capacity(message.bytes());
+            message.pieces.values().for_each(|piece| body.put_slice(&piece.bytes));
+            assert_eq!(body.len(), total_bytes as usize, "decoding checks the size of each piece");
+            return Some((kind, body.freeze()));
+        }
+        self.0.push_back(message);
+        while self.0.len() > MAX_INCOMPLETE_MESSAGES || self.bytes() > MAX_LARGE_MESSAGE_BYTES {
+            self.0.pop_front();
+        }
+        None
+    }
+
+    fn expire(&mut self, now: Instant, timeout: Duration) {
+        self.0.retain(|message| now.since(message.last_heard) < timeout);
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.0.iter().map(IncomingMessage::bytes).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,227 @@
+//! Linearizable reads: when this member may read its own state.
+//!
+//! A read waits for one *round*: the leader records its commit index, and a quorum confirms that
+//! the leader still led after the read arrived. One round serves all reads that were waiting when
+//! it started. Later reads wait for the next round, because the running one proves nothing about
+//! writes that were acknowledged after it started. The read then waits until its member has applied
+//! the recorded index.
+//!
+//! A follower sends a read-index request to the leader. Each arriving request joins a *new* round.
+//! Therefore an old round never answers a repeated or delayed request, which would allow a stale
+//! read.
+//!
+//! A confirmed round also shows how recent the local state is: once its index is applied, this
+//! member has every write that was acknowledged before the round started. A read that accepts
+//! slightly stale data needs no new round if the last one started recently enough. If a follower
+//! repeats its request, the time of the first attempt counts, because the response may belong to
+//! that attempt.
+
+use std::collections::BTreeMap;
+
+use super::context::Context;
+use crate::base::ids::{BootId, Index, NodeId};
+use crate::base::time::Instant;
+use crate::cluster::consensus::Consensus;
+use crate::cluster::envelope::EnvelopeBody;
+use crate::cluster::io::{RequestId, Response};
+use crate::error::ErrorKind;
+use crate::requests::AgentContext;
+
+/// A read that waits for a round, or for its index to be applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadWaiter {
+    Local {
+        request_id: RequestId,
+        deadline: Instant,
+    },
+    /// A read-index request of another member.
+    Peer {
+        id: NodeId,
+        request: u64,
+    },
+}
+
+impl ReadWaiter {
+    fn is_of_peer(&self, peer: NodeId) -> bool {
+        matches!(self, Self::Peer { id, .. } if *id == peer)
+    }
+}
+
+/// An unconfirmed read round on the leader, or an unanswered read-index request on a follower.
+#[derive(Debug)]
+pub struct PendingReadRound {
+    id: u64,
+    /// When the round started, or the request was first sent.
+    started_at: Instant,
+    /// When the request was last sent.
+    last_sent_at: Instant,
+    pub waiters: Vec<ReadWaiter>,
+}
+
+/// The reads that wait for one index to be applied.
+#[derive(Debug, Default)]
+pub struct ConfirmedReads {
+    /// The index covers every write that was acknowledged before this time.
+    current_as_of: Instant,
+    /// Reads of this member's callers, at least one.
+    pub waiters: Vec<ReadWaiter>,
+}
+
+/// The number of low bits of a request number that contain a counter. The high bits contain the
+/// boot number.
+///
+/// The counter is large enough for a hundred million requests per second during three hours.
+const REQUEST_BITS: u32 = 40;
+
+/// The pending linearizable reads. See the module documentation.
+#[derive(Debug, Default)]
+pub struct PendingReads {
+    /// Reads that wait for the next round.
+    pub waiting: Vec<ReadWaiter>,
+    /// The running round (on the leader), or the pending request for one (on a follower).
+    pub round: Option<PendingReadRound>,
+    /// Confirmed reads that wait for this member to apply their index.
+    pub confirmed: BTreeMap<Index, ConfirmedReads>,
+    /// Every write that was acknowledged before this time is applied here. Zero if no such time is
+    /// known. Never decreases.
+    pub current_as_of: Instant,
+    /// The number of the last request to a leader.
+    last_request: u64,
+}
+
+impl PendingReads {
+    /// `boot` makes request numbers unique, so a delayed response to a request from before a
+    /// restart is ignored.
+    pub fn new(boot: BootId) -> Self {
+        Self { last_request: u64::from(boot.count) << REQUEST_BITS, ..Self::default() }
+    }
+
+    pub fn push(&mut self, cx: &mut Context, waiter: ReadWaiter) {
+        match waiter {
+            ReadWaiter::Local { deadline, .. } => cx.add_deadline(deadline),
+            // A member that sends a new request has abandoned its previous one.
+            ReadWaiter::Peer { id, .. } => self.waiting.retain(|other| !other.is_of_peer(id)),
+        }
+        self.waiting.push(waiter);
+    }
+
+    /// Starts a round for the waiting reads, or requests one from the leader, unless one is
+    /// running.
+    pub fn start_round(&mut self, cx: &mut Context, consensus: &mut Consensus) {
+        if self.waiting.is_empty() || self.round.is_some() || !cx.is_open {
+            return;
+        }
+        if cx.is_leader() {
+            if let Some(round) = consensus.start_read_round() {
+                self.on_round_started(round, cx.now);
+            }
+        } else if let Some(leader) = cx.role.leader {
+            self.last_request =
+                self.last_request.checked_add(1).expect("request numbers do not run out");
+            self.on_round_started(self.last_request, cx.now);
+            cx.send(leader, &EnvelopeBody::ReadIndex { request: self.last_request });
+        }
+    }
+
+    /// Assigns all waiting reads to the new round or request `id`.
+    fn on_round_started(&mut self, id: u64, now: Instant) {
+        assert!(self.round.is_none(), "one read round runs at a time");
+        let waiters = std::mem::take(&mut self.waiting);
+        self.round = Some(PendingReadRound { id, started_at: now, last_sent_at: now, waiters });
+    }
+
+    /// Handles the confirmation of round or request `id` at `index`.
+    pub fn on_round_confirmed(&mut self, cx: &mut Context, id: u64, index: Index) {
+        let Some(round) = self.round.take_if(|round| round.id == id) else { return };
+        for waiter in round.waiters {
+            match waiter {
+                ReadWaiter::Peer { id, request } => {
+                    cx.send(id, &EnvelopeBody::ReadIndexResponse { request, index });
+                }
+                ReadWaiter::Local { .. } => {
+                    let confirmed = self.confirmed.entry(index).or_default();
+                    confirmed.current_as_of = confirmed.current_as_of.max(round.started_at);
+                    confirmed.waiters.push(waiter);
+                }
+            }
+        }
+    }
+
+    /// Requeues the reads of a round that a change of role, term or leader has cancelled.
+    pub fn requeue_round(&mut self, cx: &mut Context) {
+        let Some(round) = self.round.take() else { return };
+        cx.counters.read_retries.leader_changed += u64::from(!round.waiters.is_empty());
+        for waiter in round.waiters {
+            // Drop the request of a member that has sent a newer one, which is waiting already.
+            let is_repeated = matches!(waiter, ReadWaiter::Peer { id, .. }
+                if self.waiting.iter().any(|other| other.is_of_peer(id)));
+            if !is_repeated {
+                self.waiting.push(waiter);
+            }
+        }
+    }
+
+    /// Drops the requests of other members. They send new ones to the new leader.
+    pub fn drop_peer_requests(&mut self) {
+        self.waiting.retain(|waiter| matches!(waiter, ReadWaiter::Local { .. }));
+    }
+
+    /// Repeats the pending request of a follower if the leader has not responded in time.
+    ///
+    /// The repeated request keeps its number. A response to either copy is valid, because both were
+    /// sent after the waiting reads had arrived.
+    pub fn retry_request(&mut self, cx: &mut Context) {
+        let now = cx.now;
+        let timeout = cx.settings.retry_interval();
+        // On a leader, heartbeats repeat the read round.
+        if let Some(leader) = cx.role.leader.filter(|_| !cx.is_leader())
+            && let Some(round) = &mut self.round
+            && now.since(round.last_sent_at) >= timeout
+        {
+            round.last_sent_at = now;
+            cx.counters.read_retries.timed_out += 1;
+            cx.send(leader, &EnvelopeBody::ReadIndex { request: round.id });
+        }
+    }
+
+    /// Completes the reads whose index is applied.
+    pub fn on_applied(&mut self, cx: &mut Context, applied: Index) {
+        while let Some(first) = self.confirmed.first_entry() {
+            if *first.key() > applied {
+                return;
+            }
+            let ConfirmedReads { current_as_of, waiters } = first.remove();
+            self.current_as_of = self.current_as_of.max(current_as_of);
+            for waiter in waiters {
+                if let ReadWaiter::Local { request_id, .. } = waiter {
+                    cx.respond(request_id, Response::Done);
+                }
+            }
+        }
+    }
+
+    /// Fails the reads whose deadline has passed.
+    pub fn expire(&mut self, cx: &mut Context) {
+        let unconfirmed =
+            cx.unavailability().unwrap_or_else(|| "before a quorum confirmed the leader".into());
+        let unapplied = "before this member had applied the entries that the leader has committed";
+        let mut keep = |waiter: &ReadWaiter, reason: &str| match *waiter {
+            ReadWaiter::Local { request_id, deadline } if cx.has_passed(deadline) => {
+                cx.fail(request_id, ErrorKind::Timeout, format!("the deadline passed {reason}"));
+                false
+            }
+            _ => true,
+        };
+        self.waiting.retain(|waiter| keep(waiter, &unconfirmed));
+        if let Some(round) = &mut self.round {
+            round.waiters.retain(|waiter| keep(waiter, &unconfirmed));
+        }
+        self.confirmed.retain(|_, confirmed| {
+            confirmed.waiters.retain(|waiter| keep(waiter, unapplied));
+            !confirmed.waiters.is_empty()
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,330 @@
+//! Finds damage in the history files, and fetches the lost values from other members.
+//!
+//! ```text
+//!   a read or the scrub ─► damaged positions ─► stubs among them ─► FetchRecords, to each peer
+//!                                                                    in turn
+//!   the next snapshot rewrites the file  ◄─  the values are in memory again  ◄─  Records
+//! ```
+//!
+//! A fetched value counts only if it has the length and the CRC in its stub. The values of a
+//! damaged block are not evicted, because memory has the only good copy on this member. If no peer
+//! has a value, its file stays as it is, and the next read or scrub tries again.
+//!
+//! Damage that is reported during a repair waits for the next one. Readers and the scrub can
+//! therefore not prolong a repair by reporting the same blocks again and again.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::Replica;
+use super::ServingState;
+use super::context::Context;
+use super::snapshots::Snapshots;
+use super::value_reads::{AwaitedRepair, ValueReads};
+use crate::base::codec::byte_strings;
+use crate::base::ids::{BootId, NodeId};
+use crate::base::time::Instant;
+use crate::cluster::envelope::{EnvelopeBody, MAX_FETCHED_RECORDS};
+use crate::cluster::io::Output;
+use crate::error::Error;
+use crate::mvcc::{Mvcc, Position, Record};
+use crate::state_machine::StateMachine;
+
+/// After it has restored this many bytes, a repair pauses until a snapshot has saved them.
+const MAX_UNSAVED_REPAIR_BYTES: usize = 64 << 20;
+
+/// The progress of the scrub and of repairs. See the module documentation.
+#[derive(Debug)]
+pub struct Repair {
+    /// What the current repair has not handled yet, and what the next one will handle.
+    damaged: DamagedRanges,
+    reported: DamagedRanges,
+    /// Whether some of the reported damage was unknown before.
+    has_new_damage: bool,
+    is_running: bool,
+    /// The number of repairs that have ended.
+    ended: u64,
+    fetch: Option<RepairFetch>,
+    /// The number of the last request. Its highest bit tells it from those of a catch-up.
+    last_request: u64,
+    /// Whether a damaged file can be rewritten when the repair has ended.
+    needs_snapshot: bool,
+    /// The size of the values that were restored since a repair has last requested a snapshot.
+    unsaved_bytes: usize,
+    /// Whether the repair waits for that snapshot.
+    is_paused: bool,
+    /// Whether a member that may have the only copy has not responded: in the current repair, and
+    /// in the last one that has ended.
+    has_silent_peer: bool,
+    had_silent_peer: bool,
+    /// The numbers of values in the current repair that were restored, and that no peer had.
+    restored: u64,
+    lost: u64,
+    /// The number of the next step of the scrub, and when it is due. `None` while a step runs.
+    scrub_step: u64,
+    scrubbed_at: Option<Instant>,
+}
+
+/// The end of each range of damaged positions, by its start.
+#[derive(Debug, Default)]
+struct DamagedRanges(BTreeMap<Position, Position>);
+
+impl DamagedRanges {
+    fn add(&mut self, range: Range<Position>) {
+        let end = self.0.entry(range.start).or_insert(range.end);
+        *end = range.end.max(*end);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// What a node has found and done since it was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RepairCounts {
+    pub damages: u64,
+    pub restored_values: u64,
+}
+
+/// The request for the stubs in a range, and the members that can still have their values.
+#[derive(Debug)]
+struct RepairFetch {
+    positions: Range<Position>,
+    /// The last one has the request.
+    peers: Vec<NodeId>,
+    asked: Vec<Position>,
+    sent_at: Instant,
+    /// Whether the leader has freed all records that are left, so that its state needs none.
+    is_freed: bool,
+}
+
+impl Repair {
+    pub fn new(boot: BootId, now: Instant) -> Self {
+        Self {
+            damaged: DamagedRanges::default(),
+            reported: DamagedRanges::default(),
+            has_new_damage: false,
+            is_running: false,
+            ended: 0,
+            fetch: None,
+            last_request: 1 << 63 | u64::from(boot.count) << 31,
+            needs_snapshot: false,
+            unsaved_bytes: 0,
+            is_paused: false,
+            has_silent_peer: false,
+            had_silent_peer: false,
+            restored: 0,
+            lost: 0,
+            // A member that restarts often must not check only its first files.
+            scrub_step: boot.get() % (1 << 31),
+            scrubbed_at: Some(now),
+        }
+    }
+
+    /// Returns how many repairs will have ended when all damage reported so far is handled.
+    fn awaited(&self) -> u64 {
+        self.ended + u64::from(self.is_running) + u64::from(!self.reported.is_empty())
+    }
+
+    /// Returns whether waiting cannot help a read that has failed again with this error.
+    fn is_hopeless(&self, error: &Error) -> bool {
+        !self.had_silent_peer && !self.has_silent_peer && !error.is_exhausted()
+    }
+
+    /// Starts the next step of the scrub if it is due. Runs once per tick.
+    fn scrub_if_due(&mut self, cx: &mut Context, mvcc: &Mvcc) {
+        let Some(files) = mvcc.files() else { return };
+        let steps = u32::try_from(files.scrub_steps()).unwrap_or(u32::MAX).max(1);
+        let is_due = |at: &mut Instant| cx.now.since(*at) >= cx.settings.scrub_interval / steps;
+        if self.scrubbed_at.take_if(is_due).is_some() {
+            self.scrub_step += 1;
+            cx.push(Output::Scrub { files, step: self.scrub_step });
+        }
+    }
+
+    pub fn on_scrubbed(&mut self, now: Instant) {
+        self.scrubbed_at = Some(now);
+    }
+
+    /// Asks the current peer for the stubs that are left in the current range.
+    ///
+    /// Ends the fetch if there is no such stub or no peer.
+    fn ask(&mut self, cx: &mut Context, mvcc: &Mvcc) {
+        let Some(fetch) = &mut self.fetch else { return };
+        let records = mvcc.records_in(&fetch.positions, MAX_FETCHED_RECORDS);
+        fetch.asked = records.iter().filter(|it| it.is_stub()).map(Record::position).collect();
+        let Some(&to) = fetch.peers.last().filter(|_| !fetch.asked.is_empty()) else {
+            self.lost += fetch.asked.len() as u64;
+            return self.fetch = None;
+        };
+        self.last_request += 1;
+        fetch.sent_at = cx.now;
+        let positions = fetch.asked.iter().copied().collect();
+        cx.send(to, &EnvelopeBody::FetchRecords { request: self.last_request, positions });
+    }
+
+    /// Starts to fetch the first records of the first damaged range.
+    fn start_fetch(&mut self, cx: &mut Context, mvcc: &Mvcc) {
+        let Some((start, end)) = self.damaged.0.pop_first() else { return };
+        let records = mvcc.records_in(&(start..end), MAX_FETCHED_RECORDS);
+        let Some(cut) = records.last().map(Record::next_position) else { return };
+        if records.len() == MAX_FETCHED_RECORDS {
+            self.damaged.add(cut..end);
+        }
+        // The members that have been heard last are asked first.
+        let mut peers = cx.peers.others();
+        peers.sort_by_key(|id| (Some(*id) == cx.role.leader, !cx.peers.is_lost(*id)));
+        let positions = start..cut;
+        let asked = Vec::new();
+        let sent_at = cx.now;
+        self.fetch = Some(RepairFetch { positions, peers, asked, sent_at, is_freed: false });
+        self.ask(cx, mvcc);
+    }
+
+    fn report_end(&mut self, cx: &mut Context) {
+        let restored = std::mem::take(&mut self.restored);
+        let lost = std::mem::take(&mut self.lost);
+        if restored + lost > 0 {
+            self.had_silent_peer = std::mem::take(&mut self.has_silent_peer);
+        }
+        cx.counters.repairs.restored_values += restored;
+        if restored > 0 {
+            cx.report(move |cluster, member| {
+                tracing::info!(%cluster, member, restored, "restored values from other members");
+            });
+        }
+        if lost > 0 && self.needs_snapshot {
+            cx.report(move |cluster, member| {
+                tracing::error!(
+                    %cluster, member, lost, "no member has supplied the damaged values"
+                );
+            });
+        }
+    }
+}
+
+/// Scrubs the history files, and restores their damaged values.
+pub struct RepairHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a mut StateMachine,
+    values: &'a mut ValueReads,
+    repair: &'a mut Repair,
+    snapshots: &'a mut Snapshots,
+}
+
+impl<'a> RepairHandler<'a> {
+    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, values, .. } = node;
+        let Replica { repair, snapshots, .. } = replica;
+        Self { cx, machine, values, repair, snapshots }
+    }
+
+    /// Continues the repair and the scrub. Runs once per tick.
+    pub fn tick(&mut self) {
+        self.collect_damage();
+        self.advance_repair();
+        self.values.resume(self.repair.ended);
+        if self.snapshots.has_own_files(self.cx, self.machine) {
+            self.repair.scrub_if_due(self.cx, self.machine.mvcc());
+        }
+    }
+
+    /// Starts the repair of the damage that a read has found.
+    pub fn on_read_failed(&mut self, error: &Error) -> AwaitedRepair {
+        // This is the outcome of the last repair, before the failure starts the next one.
+        let is_hopeless = self.repair.is_hopeless(error);
+        self.collect_damage();
+        AwaitedRepair { count: self.repair.awaited(), is_hopeless }
+    }
+
+    /// Takes over the damage that other threads have found.
+    fn collect_damage(&mut self) {
+        let Some(damage) = self.machine.mvcc().files().map(|files| files.take_damage()) else {
+            return;
+        };
+        // The files of a former member are set aside.
+        if !self.snapshots.has_own_files(self.cx, self.machine) {
+            return;
+        }
+        let repair = &mut self.repair;
+        damage.ranges.into_iter().for_each(|range| repair.reported.add(range));
+        if let Some(reason) = damage.new {
+            repair.has_new_damage = true;
+            self.cx.counters.repairs.damages += 1;
+            self.cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, reason, "a file is damaged: repairing");
+            });
+        }
+        self.advance_repair();
+    }
+
+    /// Continues the repair. Runs once per tick, and after each response.
+    fn advance_repair(&mut self) {
+        /// The number of ranges to examine in one call, if they need no fetch.
+        const MAX_RANGES: usize = 16;
+        let Self { cx, repair, machine, snapshots, .. } = self;
+        if !std::mem::replace(&mut repair.is_running, true) {
+            repair.damaged.0.append(&mut repair.reported.0);
+            repair.needs_snapshot |= std::mem::take(&mut repair.has_new_damage);
+        }
+        if let Some(fetch) = &mut repair.fetch
+            && cx.now.since(fetch.sent_at) >= cx.settings.election
+        {
+            fetch.peers.pop();
+            repair.has_silent_peer |= !fetch.is_freed;
+            repair.ask(cx, machine.mvcc());
+        }
+        if repair.unsaved_bytes >= MAX_UNSAVED_REPAIR_BYTES && !snapshots.is_saving_repair() {
+            snapshots.is_repair_unsaved = true;
+            repair.is_paused = true;
+            repair.unsaved_bytes = 0;
+        }
+        repair.is_paused &= snapshots.is_saving_repair();
+        let may_fetch = !repair.is_paused && repair.unsaved_bytes < MAX_UNSAVED_REPAIR_BYTES;
+        for _ in 0..MAX_RANGES {
+            if may_fetch && repair.fetch.is_none() {
+                repair.start_fetch(cx, machine.mvcc());
+            }
+        }
+        if repair.fetch.is_none() && repair.damaged.is_empty() {
+            repair.is_running = false;
+            repair.ended += 1;
+            repair.report_end(cx);
+            snapshots.is_repair_unsaved |= std::mem::take(&mut repair.needs_snapshot);
+            repair.unsaved_bytes = 0;
+        }
+    }
+
+    /// Handles records that another member has sent for a repair.
+    pub fn on_records(&mut self, from: NodeId, request: u64, records: &Bytes) {
+        let Self { cx, repair, machine, .. } = self;
+        let is_current = |fetch: &&mut RepairFetch| fetch.peers.last() == Some(&from);
+        let fetch = repair.fetch.as_mut().filter(is_current);
+        let Some(fetch) = fetch.filter(|_| request == repair.last_request) else { return };
+        let mut answered = 0;
+        let mut restored = 0;
+        let mut freed = 0;
+        for record in byte_strings(records).take(fetch.asked.len()) {
+            answered += 1;
+            freed += u64::from(record.is_empty());
+            if machine.reload(record) {
+                restored += 1;
+                repair.unsaved_bytes += record.len();
+            }
+        }
+        fetch.is_freed |=
+            Some(from) == cx.role.leader && restored + freed == fetch.asked.len() as u64;
+        repair.restored += restored;
+        repair.needs_snapshot |= restored > 0;
+        // A response can end early because of its size. Only then is the same peer asked again.
+        if restored == 0 || answered == fetch.asked.len() {
+            fetch.peers.pop();
+        }
+        repair.ask(cx, machine.mvcc());
+        self.advance_repair();
+        self.values.resume(self.repair.ended);
+    }
+}

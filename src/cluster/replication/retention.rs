@@ -1,0 +1,397 @@
+//! Automatic compaction: how much history is retained, and when the rest is compacted and freed.
+//!
+//! Every member regularly records the current revision. Only the leader acts on these samples: it
+//! proposes an ordinary compaction, as a write of its own. A new leader can continue at once,
+//! because it has its own samples. If a compaction fails, the leader proposes another one.
+//!
+//! ```text
+//!   revision   ..  80    90    100   110   120 (now)
+//!   time       ..  8:00  8:10  8:20  8:30  8:40      time: 30 min   ─► compact at 90
+//!                                                    revisions: 25  ─► compact at 95
+//!                                                    both           ─► compact at 90 (lower)
+//!   history    ..  4 MB  3 MB  2 MB  1 MB  0 MB      bytes: 2 MB    ─► compact at 105 in any case
+//! ```
+//!
+//! # Room for live data
+//!
+//! The quota limits the live data. The history, including old versions that slow readers still
+//! need, may use only what the live data leaves of the quota ([`history_room`]), so it
+//! never causes a write to be rejected. The exception is a policy without any limit, under which
+//! the history counts toward the quota (`requests/quota.rs`).
+//!
+//! Watchers have a lower limit of their own, `max_watch_history_bytes`, because a consumer that
+//! never reads is common. No compaction waits for them
+//! ([`GarbageCollector::physically_compacted`]).
+//!
+//! The node thread frees compacted versions in its idle time. If too many of them accumulate, the
+//! threads that apply writes help ([`GarbageCollector::assist`]), so that memory does not
+//! grow further.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::ServingState;
+use super::context::Context;
+use crate::base::application_code::log_event;
+use crate::base::ids::Revision;
+use crate::base::time::{Instant, nanos};
+use crate::mvcc::watch::WatchHub;
+use crate::mvcc::{GcLimits, Mvcc};
+use crate::requests::{PendingWrites, WriteOwner};
+use crate::state_machine::{Command, StateMachine};
+
+/// The interval between two checks, unless the retention time requires a shorter one.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of time samples within the retention time.
+pub const TIME_SAMPLES: u32 = 10;
+
+/// The history may always use the quota divided by this, however large the live data is. With less,
+/// every write would need a compaction.
+const MIN_ROOM_DIVISOR: u64 = 16;
+
+/// One compaction discards about the maximum size of the history divided by this. Writes help to
+/// free garbage if there is more than that, and reach the maximum rate at three times that size.
+const GARBAGE_DIVISOR: u64 = 4;
+
+/// The most records that a write examines for each record that it adds, when it helps to free
+/// garbage. To free a record, two must be examined on average.
+const ASSIST_FACTOR: usize = 4;
+
+/// The maximum number of records to examine at a time when writes help to free garbage. This takes
+/// a few milliseconds. Only an iteration that has written a thousand records reaches the maximum.
+const MAX_ASSIST: usize = 4096;
+
+/// GC waits this long after a compaction before it defragments the memory. That copies most of the
+/// remaining records, which is wasted work if the next compaction frees many of them.
+const DEFRAGMENT_DELAY: Duration = Duration::from_secs(3);
+
+/// If compactions never pause, GC defragments for a few seconds once in this period.
+const DEFRAGMENT_PERIOD: Duration = Duration::from_secs(60);
+
+/// How much history is retained. Without a limit, all of it is retained.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RetentionPolicy {
+    /// The number of retained revisions before the current one.
+    pub revisions: Option<u64>,
+    /// How long a revision is retained after a newer one has replaced it.
+    pub time: Option<Duration>,
+    /// The maximum size of superseded versions in bytes. It overrides the other two limits.
+    pub bytes: Option<u64>,
+}
+
+impl RetentionPolicy {
+    /// Returns whether only explicit compactions discard history.
+    pub fn retains_all(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The state of the store's history at the time of a check.
+#[derive(Clone, Copy, Debug)]
+struct HistoryStats {
+    now: Instant,
+    revision: Revision,
+    compacted: Revision,
+    /// Set if the history is too large: the revision to compact at.
+    oversized: Option<Revision>,
+}
+
+/// The samples and the state of automatic compaction. See the module documentation.
+#[derive(Debug)]
+pub struct Retention {
+    policy: RetentionPolicy,
+    /// The earliest time of the next check of the limits on revisions and time.
+    next_check: Instant,
+    /// The revision that was current at each sampled time, oldest first. At most the first sample
+    /// is older than the retention time.
+    pub time_samples: VecDeque<(Instant, Revision)>,
+    /// The revision of the pending compaction, and the deadline of its proposal.
+    proposed: Option<(Revision, Instant)>,
+    /// When the history was last halved.
+    halved_at: Instant,
+    watcher_scan: Option<WatcherScan>,
+    /// The compacted revision, and when GC first saw it.
+    last_compaction: (Option<Revision>, Instant),
+    /// Whether the last event about the quota reported that the store is nearly full.
+    is_nearly_full: bool,
+}
+
+/// The result of the last search for the slowest watcher, and when it was made.
+#[derive(Clone, Copy, Debug)]
+struct WatcherScan {
+    compacted: Revision,
+    scanned_at: Instant,
+    oldest_unread: Option<Revision>,
+}
+
+impl Retention {
+    pub fn new(policy: RetentionPolicy) -> Self {
+        Self {
+            policy,
+            next_check: Instant::default(),
+            time_samples: VecDeque::new(),
+            proposed: None,
+            halved_at: Instant::default(),
+            watcher_scan: None,
+            last_compaction: Default::default(),
+            is_nearly_full: false,
+        }
+    }
+
+    /// Records a sample. Returns the revision to compact at, if a compaction is due.
+    fn next_compaction(&mut self, stats: HistoryStats, is_leader: bool) -> Option<Revision> {
+        if self
+            .proposed
+            .is_some_and(|(at, until)| stats.compacted >= at || until <= stats.now || !is_leader)
+        {
+            self.proposed = None;
+        }
+        let is_due = stats.now >= self.next_check;
+        if is_due {
+            let interval = self.policy.time.map_or(CHECK_INTERVAL, |time| time / TIME_SAMPLES);
+            self.next_check = stats.now.after(interval.min(CHECK_INTERVAL));
+            self.add_time_sample(stats);
+        }
+        if !is_leader || self.proposed.is_some() {
+            return None;
+        }
+        let by_count_and_time =
+            if is_due { self.compactable_by_count_and_time(stats) } else { None };
+        let at = by_count_and_time.max(stats.oversized)?;
+        (at > stats.compacted).then_some(at)
+    }
+
+    fn add_time_sample(&mut self, stats: HistoryStats) {
+        let Some(time) = self.policy.time else { return };
+        let age = |&(at, _): &(Instant, Revision)| stats.now.since(at);
+        if self.time_samples.back().is_none_or(|last| age(last) >= time / TIME_SAMPLES) {
+            self.time_samples.push_back((stats.now, stats.revision));
+        }
+        while self.time_samples.get(1).is_some_and(|second| age(second) >= time) {
+            self.time_samples.pop_front();
+        }
+    }
+
+    /// Returns the revision to compact at by count and time: the lower one if both limits are set.
+    fn compactable_by_count_and_time(&self, stats: HistoryStats) -> Option<Revision> {
+        let by_count = self.policy.revisions.map(|count| {
+            let upto = stats.revision.get().saturating_sub(count);
+            // Compact in steps of a tenth of the limit, not at every write.
+            let step = (count / 10).max(1);
+            if upto < stats.compacted.get().saturating_add(step) { 0 } else { upto }
+        });
+        let by_time = self.policy.time.map(|time| {
+            let first = self.time_samples.front().filter(|(at, _)| stats.now.since(*at) >= time);
+            first.map_or(0, |(_, revision)| revision.get())
+        });
+        by_count.into_iter().chain(by_time).min().filter(|upto| *upto > 0).map(Revision::new)
+    }
+
+    /// Proposes a compaction if the history exceeds the configured limits. Runs once per tick.
+    ///
+    /// With `needs_room`, any member halves the history, once per election timeout.
+    pub fn compact_if_due(
+        &mut self,
+        cx: &mut Context,
+        mvcc: &Mvcc,
+        needs_room: bool,
+        writes: &mut PendingWrites,
+    ) {
+        if self.policy.retains_all() {
+            return;
+        }
+        let mut max_bytes = self.max_history_bytes(cx, mvcc);
+        let halves = needs_room && cx.now.since(self.halved_at) >= cx.settings.election;
+        if halves {
+            // A compaction keeps three quarters of the limit, so this halves the history.
+            let less = mvcc.history_bytes() / 3 * 2;
+            max_bytes = max_bytes.min(less.max(cx.settings.disk_margin_bytes / 16));
+            self.halved_at = cx.now;
+        }
+        let stats = HistoryStats {
+            now: cx.now,
+            revision: mvcc.revision(),
+            compacted: mvcc.compacted().unwrap_or_default(),
+            // Compact to three quarters of the limit, so that not every write needs a compaction.
+            oversized: (mvcc.history_bytes() > max_bytes)
+                .then(|| mvcc.oldest_within(max_bytes / 4 * 3)),
+        };
+        let Some(revision) = self.next_compaction(stats, cx.is_leader() || halves) else { return };
+        // If there are too many pending writes, the next check tries again.
+        if writes.push_internal(cx, WriteOwner::Internal, Command::Compact { revision }.encode()) {
+            log_event(move || tracing::debug!(%revision, "proposed an automatic compaction"));
+            self.proposed = Some((revision, cx.now.after(cx.settings.stall_timeout())));
+        }
+    }
+
+    /// Reports that the live data approaches the quota, before writes fail.
+    pub fn report_quota(&mut self, cx: &Context, mvcc: &Mvcc) {
+        let quota_bytes = cx.settings.quota_bytes;
+        let live_bytes = mvcc.live_bytes();
+        // The warning ends at a lower limit than it starts, so that it does not alternate.
+        let sixteenths = if self.is_nearly_full { 11 } else { 12 };
+        let is_nearly_full = live_bytes >= quota_bytes / 16 * sixteenths;
+        if std::mem::replace(&mut self.is_nearly_full, is_nearly_full) == is_nearly_full {
+            return;
+        }
+        cx.report(move |cluster, member| {
+            if is_nearly_full {
+                tracing::warn!(
+                    %cluster, member, live_bytes, quota_bytes, "the store is nearly full"
+                );
+            } else {
+                tracing::info!(
+                    %cluster, member, live_bytes, quota_bytes, "the store has space again"
+                );
+            }
+        });
+    }
+
+    /// Returns the size of the history above which a compaction is due.
+    fn max_history_bytes(&self, cx: &Context, mvcc: &Mvcc) -> u64 {
+        let room = history_room(cx, mvcc);
+        self.policy.bytes.map_or(room, |bytes| bytes.min(room))
+    }
+
+    /// Returns the limits of a GC step that inspects about `work` records.
+    fn gc_limits(
+        &mut self,
+        cx: &Context,
+        mvcc: &Mvcc,
+        watch_hub: &WatchHub,
+        work: usize,
+    ) -> GcLimits {
+        // A pinned read or a watcher can be this far behind before it loses history.
+        let oldest = mvcc.oldest_within(history_room(cx, mvcc));
+        let fitting = mvcc.revision().get().saturating_sub(oldest.get());
+        let max_pinned_revisions = fitting.min(cx.settings.max_pinned_revisions);
+        let oldest_watched = mvcc.compacted().filter(|_| !mvcc.is_gc_complete()).and_then(|it| {
+            let oldest = mvcc.oldest_within_garbage(cx.settings.max_watch_history_bytes);
+            let min_protected = mvcc.min_protected_revision(max_pinned_revisions).max(oldest);
+            let watched = self.oldest_watched(cx, it, min_protected, watch_hub)?;
+            // GC also keeps the state before this revision, for previous values. At the limit, that
+            // state does not fit, and it may be huge: one revision can delete all keys.
+            Some(watched.max(oldest.next()))
+        });
+        if self.last_compaction.0 != mvcc.compacted() {
+            self.last_compaction = (mvcc.compacted(), cx.now);
+        }
+        let defragments = may_defragment(cx.now, self.last_compaction.1);
+        GcLimits { work, max_pinned_revisions, oldest_watched, defragments }
+    }
+
+    /// Returns the revision up to which all compacted records are freed, or kept for a watcher.
+    fn collected_or_watched(&self, mvcc: &Mvcc) -> Option<Revision> {
+        let collected = mvcc.collected();
+        let next = collected.map(Revision::next);
+        let is_reached = |scan: &WatcherScan| {
+            scan.oldest_unread.is_some_and(|oldest_unread| Some(oldest_unread) <= next)
+        };
+        collected.max(self.watcher_scan.filter(is_reached).map(|scan| scan.compacted))
+    }
+
+    /// Returns the oldest revision, from `min_protected` on, that a watcher has not read yet.
+    ///
+    /// The search visits all watchers, so its result is reused during one tick. This is safe: a new
+    /// watcher cannot start at a compacted revision, and existing watchers only advance.
+    fn oldest_watched(
+        &mut self,
+        cx: &Context,
+        compacted: Revision,
+        min_protected: Revision,
+        watch_hub: &WatchHub,
+    ) -> Option<Revision> {
+        let scan = self.watcher_scan.filter(|scan| {
+            scan.compacted == compacted
+                && cx.now.since(scan.scanned_at) < cx.settings.tick
+                && scan.oldest_unread.is_none_or(|oldest_unread| oldest_unread >= min_protected)
+        });
+        let scan = scan.unwrap_or_else(|| {
+            let oldest_unread = watch_hub.oldest_unread(min_protected);
+            WatcherScan { compacted, scanned_at: cx.now, oldest_unread }
+        });
+        self.watcher_scan = Some(scan);
+        scan.oldest_unread
+    }
+}
+
+/// Frees compacted versions, except those that readers and watchers still need, and evicts values.
+pub struct GarbageCollector<'a> {
+    cx: &'a Context,
+    retention: &'a mut Retention,
+    machine: &'a mut StateMachine,
+    watch_hub: &'a WatchHub,
+}
+
+impl<'a> GarbageCollector<'a> {
+    pub fn new(node: &'a mut ServingState) -> Self {
+        let ServingState { cx, retention, machine, watch_hub, .. } = node;
+        Self { cx, retention, machine, watch_hub }
+    }
+
+    /// Runs one GC step, which inspects about `work` records. Returns whether more are left.
+    ///
+    /// The event loop calls this between two rounds of `handle` and `poll`, when it has time.
+    pub fn collect(&mut self, work: usize) -> bool {
+        let limits = self.retention.gc_limits(self.cx, self.machine.mvcc(), self.watch_hub, work);
+        // Garbage comes first, because evicting it would be wasted work.
+        self.machine.collect_garbage(limits)
+            || self.machine.evict(self.cx.settings.value_memory_bytes, work)
+    }
+
+    /// Frees garbage and evicts values faster than writes add them, if too many have accumulated.
+    ///
+    /// The event loop calls this before each iteration.
+    pub fn assist(&mut self) {
+        let written = self.machine.take_written_records();
+        let work = if written > 0 { self.assist_work(written).min(MAX_ASSIST) } else { 0 };
+        if work > 0 {
+            let limits =
+                self.retention.gc_limits(self.cx, self.machine.mvcc(), self.watch_hub, work);
+            self.machine.collect_garbage(GcLimits { defragments: false, ..limits });
+            self.machine.evict(self.max_value_bytes(), work);
+        }
+    }
+
+    /// Returns how many records to inspect for a number of written ones.
+    ///
+    /// The work grows with the garbage, so that many writes wait briefly instead of a few for long.
+    fn assist_work(&self, written: usize) -> usize {
+        let mvcc = self.machine.mvcc();
+        let max = written * ASSIST_FACTOR;
+        if mvcc.value_bytes() > self.max_value_bytes() {
+            return max;
+        }
+        let step = (self.retention.max_history_bytes(self.cx, mvcc) / GARBAGE_DIVISOR).max(1);
+        let excess = mvcc.garbage_bytes().saturating_sub(step).min(2 * step);
+        let work = (max as u128 * u128::from(excess)).div_ceil(2 * u128::from(step));
+        usize::try_from(work).unwrap_or(max)
+    }
+
+    fn max_value_bytes(&self) -> u64 {
+        let settings = &self.cx.settings;
+        settings.value_memory_bytes.saturating_add(settings.snapshot_log_bytes / 16)
+    }
+
+    /// Returns the revision up to which a physical compaction is complete on this member.
+    pub fn physically_compacted(&self) -> Option<Revision> {
+        self.retention.collected_or_watched(self.machine.mvcc())
+    }
+}
+
+fn may_defragment(now: Instant, compacted_at: Instant) -> bool {
+    let until_next_period = nanos(DEFRAGMENT_PERIOD) - now.nanos() % nanos(DEFRAGMENT_PERIOD);
+    now.since(compacted_at) >= DEFRAGMENT_DELAY || until_next_period <= nanos(DEFRAGMENT_DELAY)
+}
+
+/// Returns the maximum size of the history: what the live data leaves of the quota.
+///
+/// This also limits what a slow reader can keep in memory.
+fn history_room(cx: &Context, mvcc: &Mvcc) -> u64 {
+    let quota = cx.settings.quota_bytes;
+    quota.saturating_sub(mvcc.live_bytes()).max(quota / MIN_ROOM_DIVISOR)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,181 @@
+//! What outlives each member of a node: the data that callers read, and their pending requests.
+
+use std::sync::Arc;
+
+use super::context::{Context, DueWork};
+use super::disk::DiskState;
+use super::leadership::{LeaderHistory, refuse_transfer};
+use super::reads::{PendingReads, ReadWaiter};
+use super::retention::Retention;
+use super::value_reads::{ValueHandler, ValueReads};
+use crate::base::sync::atomic::{Ordering, fence};
+use crate::base::time::Instant;
+use crate::cluster::consensus::Ticket;
+use crate::cluster::io::{Input, Output, Response};
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::watch::WatchHub;
+use crate::requests::{LeaseAgent, PendingWrites, WriteOwner};
+use crate::state_machine::StateMachine;
+
+/// The part of a node that exists with and without a [`Replica`](super::Replica).
+pub struct ServingState {
+    pub cx: Context,
+    /// The published state. That of a former member stays until a snapshot replaces it.
+    pub machine: StateMachine,
+    pub watch_hub: Arc<WatchHub>,
+    pub retention: Retention,
+    pub writes: PendingWrites,
+    pub reads: PendingReads,
+    pub leases: LeaseAgent,
+    pub values: ValueReads,
+    pub disk: DiskState,
+    /// The last write to the log, until it is durable.
+    pub unsynced: Option<Ticket>,
+    pub leader_history: LeaderHistory,
+}
+
+impl ServingState {
+    pub fn new(cx: Context, machine: StateMachine) -> Self {
+        Self {
+            watch_hub: Arc::new(WatchHub::new(machine.reader())),
+            retention: Retention::new(cx.settings.retention),
+            writes: PendingWrites::new(),
+            reads: PendingReads::new(cx.identity.boot),
+            leases: LeaseAgent::new(cx.settings.heartbeat),
+            values: ValueReads::default(),
+            disk: DiskState::default(),
+            unsynced: None,
+            leader_history: LeaderHistory::default(),
+            cx,
+            machine,
+        }
+    }
+
+    /// Handles the request of a caller, or records the state of the disk.
+    ///
+    /// Returns the input if it concerns the replica.
+    pub fn handle(&mut self, input: Input) -> Option<Input> {
+        let Self { cx, writes, leases, disk, .. } = self;
+        match input {
+            Input::Persisted(ticket) => self.unsynced = self.unsynced.filter(|it| *it > ticket),
+            Input::DiskOverdue(is_overdue) => disk.set_overdue(cx, is_overdue),
+            Input::DiskFull(is_full) => disk.set_full(cx, is_full),
+            Input::FreeBytes(bytes) => disk.free_bytes = Some(bytes),
+            _ => {}
+        }
+        match input {
+            Input::Time => {}
+            Input::Write { request_id, payload, deadline } => {
+                ValueHandler::new(self).accept_write(request_id, payload, deadline);
+            }
+            Input::Values { request_id, missing, deadline } => {
+                ValueHandler::new(self).read_values(request_id, missing, deadline);
+            }
+            Input::Read { request_id, deadline } => {
+                self.reads.push(cx, ReadWaiter::Local { request_id, deadline });
+            }
+            Input::Pin { request_id } => {
+                let history = Box::new(self.machine.mvcc().pin_history());
+                cx.respond(request_id, Response::Pinned(history));
+            }
+            Input::Inspect { request_id } => cx.respond(request_id, Response::Done),
+            Input::KeepAlive { request_id, lease, deadline } => {
+                leases.keep_alive(cx, request_id, lease, deadline);
+            }
+            Input::OpenLease { request_id, opening, deadline } => {
+                leases.open(cx, writes, request_id, opening, deadline);
+            }
+            Input::EndSessions { request_id } => {
+                cx.is_closing = true;
+                leases.end_sessions(cx, writes, request_id);
+            }
+            input => return Some(input),
+        }
+        None
+    }
+
+    /// Handles an input for the replica while there is none. Discards the I/O of a former one.
+    pub fn handle_without_replica(&mut self, input: Input) {
+        match input {
+            Input::TransferLeadership { request_id, .. } => {
+                refuse_transfer(&mut self.cx, request_id);
+            }
+            Input::ValuesRead { read, result } => {
+                let outcome = ValueHandler::new(self).on_read(read, result, None);
+                assert!(outcome.is_none(), "the reads of a replica end with it");
+            }
+            Input::StageReady { machine, .. } => self.cx.push(Output::DropState(machine)),
+            Input::Deliver(_) => self.cx.counters.dropped.identity += 1,
+            _ => {}
+        }
+    }
+
+    /// Passes the response to a write to its owner. It can wait for values until `deadline`.
+    pub fn complete_write(&mut self, owner: WriteOwner, response: Response, deadline: Instant) {
+        self.writes.failed +=
+            u64::from(owner.is_caller() && matches!(response, Response::Failed(_)));
+        match owner {
+            WriteOwner::Internal | WriteOwner::Announcement | WriteOwner::MemberChange => {}
+            WriteOwner::Caller(request_id) => {
+                ValueHandler::new(self).respond_with_values(request_id, response, deadline);
+            }
+            WriteOwner::Lease(write) => self.leases.complete_write(&mut self.cx, write, response),
+        }
+    }
+
+    /// Completes the requests that only wait for the published state, and starts reads of values.
+    pub fn finish_iteration(&mut self) {
+        let Self { cx, leader_history, .. } = self;
+        self.leases.respond_if_sessions_ended(cx, leader_history.is_missing);
+        self.reads.on_applied(cx, self.machine.applied().0);
+        if cx.due == DueWork::All {
+            // Some watchers end after three election timeouts without a leader.
+            let is_leaderless = leader_history.update(cx);
+            self.watch_hub.set_leader(cx.role.leader.is_some() && cx.is_open, is_leaderless);
+        }
+        self.values.start(cx);
+    }
+
+    /// Adopts the format and the members of the state.
+    pub fn on_members_changed(&mut self) {
+        let Self { cx, machine, .. } = self;
+        cx.format = machine.format().max(cx.settings.formats.oldest());
+        cx.peers.address.format = cx.peers.address.format.max(cx.format);
+        cx.update_peers(machine.members());
+        if cx.is_open != machine.members().is_open() {
+            cx.is_open = !cx.is_open;
+            self.writes.rewind();
+        }
+    }
+
+    /// Returns whether the state in memory is known to be wrong. Only a snapshot ends that.
+    pub fn is_diverged(&self) -> bool {
+        self.watch_hub.check_not_diverged().is_err()
+    }
+
+    /// Serves the state of an installed snapshot, if the state before it had diverged.
+    pub fn end_divergence(&mut self) {
+        if self.is_diverged() {
+            // The revisions of the wrong state may be higher than those of the new one.
+            self.retention = Retention::new(self.cx.settings.retention);
+            self.watch_hub.set_diverged(false);
+        }
+    }
+
+    /// Replaces the state with that of another cluster.
+    pub fn change_cluster(&mut self, machine: StateMachine) -> Result<()> {
+        let goes_back = machine.mvcc().revision() < self.machine.mvcc().revision();
+        self.cx.counters.installed_snapshots += 1;
+        self.cx.push(Output::DropState(Box::new(self.machine.replace(machine))));
+        self.machine.publish();
+        self.retention = Retention::new(self.cx.settings.retention);
+        // A watcher either is counted now, or starts from the new state.
+        fence(Ordering::SeqCst);
+        if goes_back && self.watch_hub.watcher_count() > 0 {
+            let text = "the node has joined another cluster with a lower revision, where its \
+                        watchers cannot continue: open it again";
+            return Err(Error::new(ErrorKind::Halted, text));
+        }
+        Ok(())
+    }
+}

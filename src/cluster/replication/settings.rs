@@ -1,0 +1,121 @@
+//! The settings of a replica.
+
+use std::time::Duration;
+
+use super::retention::RetentionPolicy;
+use crate::base::format::FormatRange;
+
+/// The part of the configuration that the replica uses.
+#[derive(Clone, Debug)]
+pub struct ReplicaSettings {
+    /// The duration of a Raft tick: half a heartbeat interval.
+    pub tick: Duration,
+    pub heartbeat: Duration,
+    pub election: Duration,
+    /// See the fields of [`ConsensusInit`](crate::cluster::consensus::ConsensusInit) with the same
+    /// names.
+    pub election_ticks: usize,
+    pub max_append_bytes: u64,
+    pub max_inflight: usize,
+    pub max_uncommitted_bytes: u64,
+    pub snapshot_count: u64,
+    pub snapshot_log_bytes: u64,
+    pub snapshot_catchup_entries: u64,
+    /// The space that a disk keeps free in addition to that for the next snapshot.
+    pub disk_margin_bytes: u64,
+    pub value_memory_bytes: u64,
+    pub scrub_interval: Duration,
+    pub max_message_bytes: usize,
+    pub max_request_bytes: usize,
+    /// The maximum number of revisions that a pinned read or a watcher can be behind. Garbage
+    /// collection does not wait for slower readers.
+    pub max_pinned_revisions: u64,
+    /// The maximum size of the compacted history that only watchers need.
+    pub max_watch_history_bytes: u64,
+    pub retention: RetentionPolicy,
+    /// The maximum size of the live data. The history may use what the live data leaves.
+    pub quota_bytes: u64,
+    /// The maximum number of changes that one entry makes. It must be the same on all members. Only
+    /// tests use another value than [`MAX_CHANGES`](crate::state_machine::MAX_CHANGES).
+    pub max_changes: usize,
+    /// The maximum number of origins of clients, which likewise only tests change.
+    pub max_origins: usize,
+    pub name: String,
+    /// The address of this member, if its configuration sets one.
+    pub address: Option<String>,
+    pub seeds: Vec<String>,
+    pub token: String,
+    pub zone: Option<String>,
+    pub may_vote: bool,
+    /// The number of voters of a cluster that this node founds.
+    pub voters: usize,
+    pub found_if_all_empty: bool,
+    pub autopilot: bool,
+    pub remove_after: Duration,
+    pub promotion_delay: Duration,
+    pub invitation_ttl: Duration,
+    /// Zero if this member takes no part in state checks, except to respond.
+    pub state_check_interval: Duration,
+    /// The formats that the program supports, and those of them to which this member agrees.
+    pub formats: FormatRange,
+    pub agreed_formats: FormatRange,
+}
+
+impl ReplicaSettings {
+    /// Returns the time after which an unanswered message is sent again: two heartbeat intervals.
+    ///
+    /// A lost message is detected only by this timeout.
+    pub fn retry_interval(&self) -> Duration {
+        self.heartbeat * 2
+    }
+
+    /// Returns the timeout of stalled transfers and internal writes: ten election timeouts.
+    pub fn stall_timeout(&self) -> Duration {
+        self.election * 10
+    }
+}
+
+/// Returns the default timers, and the lowest value of most limits.
+#[cfg(test)]
+pub fn test_settings() -> ReplicaSettings {
+    use crate::config::MIN_MESSAGE_BYTES;
+    let second = Duration::from_secs(1);
+    ReplicaSettings {
+        tick: second / 20,
+        heartbeat: second / 10,
+        election: second,
+        election_ticks: 20,
+        max_append_bytes: 1 << 16,
+        max_inflight: 64,
+        max_uncommitted_bytes: 64 << 20,
+        snapshot_count: 0,
+        snapshot_log_bytes: 0,
+        disk_margin_bytes: 0,
+        snapshot_catchup_entries: 0,
+        value_memory_bytes: 0,
+        scrub_interval: second,
+        max_message_bytes: MIN_MESSAGE_BYTES,
+        max_request_bytes: MIN_MESSAGE_BYTES,
+        max_pinned_revisions: 0,
+        max_watch_history_bytes: 0,
+        retention: RetentionPolicy::default(),
+        quota_bytes: 0,
+        max_changes: 0,
+        max_origins: 0,
+        name: String::new(),
+        address: None,
+        seeds: Vec::new(),
+        token: String::new(),
+        zone: None,
+        may_vote: true,
+        voters: 1,
+        found_if_all_empty: false,
+        autopilot: false,
+        remove_after: second,
+        promotion_delay: second,
+        invitation_ttl: second,
+        state_check_interval: Duration::ZERO,
+        formats: FormatRange::SUPPORTED,
+        agreed_formats: FormatRange::SUPPORTED,
+    }
+}

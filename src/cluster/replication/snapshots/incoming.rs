@@ -1,0 +1,286 @@
+//! The receiving side of snapshot transfers.
+
+use std::time::Duration;
+
+use super::records::RecordsRequest;
+use super::{Snapshots, WINDOW_CHUNKS, chunk_bytes};
+use crate::base::entry::SnapshotMetadata;
+use crate::base::ids::{Index, NodeId, Term};
+use crate::base::time::Instant;
+use crate::cluster::consensus::{Consensus, Message};
+use crate::cluster::envelope::{EnvelopeBody, TransferStage};
+use crate::cluster::io::{Output, SnapshotFile};
+use crate::cluster::replication::context::Context;
+use crate::error::{Error, ErrorKind, Result};
+use crate::state_machine::StateMachine;
+
+/// The maximum number of received chunks that wait for the disk.
+///
+/// A sender that respects its window stays within this limit, even if it restarts the transfer.
+pub const MAX_PENDING_CHUNKS: u64 = 2 * WINDOW_CHUNKS;
+
+/// The transfer of a snapshot to this member. There is at most one.
+#[derive(Debug)]
+pub struct IncomingTransfer {
+    pub(super) from: NodeId,
+    transfer: u64,
+    /// The term in which the sender leads.
+    term: Term,
+    pub file: SnapshotFile,
+    /// All bytes before this offset have been passed to the disk.
+    next_offset: u64,
+    /// The number of bytes that are stored, from the start of the file.
+    stored_bytes: u64,
+    /// The number of chunks that were passed to the disk and are not stored yet.
+    ///
+    /// At most [`MAX_PENDING_CHUNKS`]. There is also a limit on their bytes (twice the window), but
+    /// it is not enough: each chunk is a disk job, and a node with too many pending jobs halts.
+    pub pending_chunks: u64,
+    /// When the last message from the sender arrived.
+    pub(super) last_heard: Instant,
+    pub(super) state: IncomingState,
+}
+
+#[derive(Debug)]
+pub(super) enum IncomingState {
+    /// The staging file is being opened.
+    Opening,
+    Receiving,
+    /// The file is complete. The disk verifies it, stores records, or decodes the state.
+    Verifying,
+    /// The sender has a request for records.
+    Fetching(RecordsRequest),
+    /// Consensus was told to install the decoded state, and has neither accepted nor ignored it.
+    Proposed(Box<StagedState>),
+    /// Consensus has accepted the decoded state, and installs it after the next log write.
+    Installing(Box<StagedState>),
+}
+
+/// A received state, and the file in which this member has stored it.
+#[derive(Debug)]
+pub(super) struct StagedState {
+    machine: StateMachine,
+    file: SnapshotFile,
+}
+
+impl IncomingTransfer {
+    /// Returns whether the sender has been silent for `timeout` while the snapshot is incomplete.
+    pub fn is_stalled(&self, now: Instant, timeout: Duration) -> bool {
+        matches!(
+            self.state,
+            IncomingState::Opening | IncomingState::Receiving | IncomingState::Fetching(_)
+        ) && now.since(self.last_heard) >= timeout
+    }
+
+    fn acknowledge(&self, cx: &mut Context, stage: TransferStage) {
+        let Self { from, transfer, stored_bytes, .. } = *self;
+        cx.send(from, &EnvelopeBody::ChunkAck { transfer, stored_bytes, stage });
+    }
+}
+
+impl Snapshots {
+    /// Handles an offer of a snapshot from the leader of `term`.
+    pub fn on_offer(
+        &mut self,
+        cx: &mut Context,
+        applied: Index,
+        from: NodeId,
+        transfer: u64,
+        term: Term,
+        file: SnapshotFile,
+    ) {
+        // After a snapshot could not be stored, ignore offers for a while. The leader repeats them.
+        if cx.now < self.retry_at {
+            return;
+        }
+        if file.metadata.index <= applied {
+            // The snapshot is installed already, and the acknowledgement was lost.
+            let stored_bytes = file.file_bytes;
+            let stage = TransferStage::Done;
+            return cx.send(from, &EnvelopeBody::ChunkAck { transfer, stored_bytes, stage });
+        }
+        if let Some(incoming) = &mut self.incoming {
+            match incoming.state {
+                // The sender receives an acknowledgement at the end.
+                IncomingState::Proposed(_) | IncomingState::Installing(_) => return,
+                _ if incoming.file == file => {
+                    incoming.from = from;
+                    incoming.transfer = transfer;
+                    incoming.term = term;
+                    incoming.last_heard = cx.now;
+                    // While disk jobs are pending, the sender receives an acknowledgement when they
+                    // are done.
+                    let is_opening = matches!(incoming.state, IncomingState::Opening);
+                    if incoming.pending_chunks == 0 && !is_opening {
+                        // Continue after the stored bytes: a chunk may have been lost.
+                        incoming.next_offset = incoming.stored_bytes;
+                        incoming.acknowledge(cx, TransferStage::Receiving);
+                    }
+                    return;
+                }
+                // Queue no other disk job before the previous staging file is open. The sender will
+                // repeat the offer.
+                IncomingState::Opening => return,
+                _ => {}
+            }
+        }
+        cx.push(Output::Stage(Box::new(file.clone())));
+        self.incoming = Some(IncomingTransfer {
+            from,
+            transfer,
+            term,
+            file,
+            next_offset: 0,
+            stored_bytes: 0,
+            pending_chunks: 0,
+            last_heard: cx.now,
+            state: IncomingState::Opening,
+        });
+    }
+
+    /// Handles a chunk. If it is out of order, the sender receives the number of stored bytes.
+    pub fn on_chunk(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        transfer: u64,
+        offset: u64,
+        bytes: bytes::Bytes,
+    ) {
+        let Some(end) = offset.checked_add(bytes.len() as u64) else { return };
+        // Limit the bytes and the number of chunks that wait for the disk, in case the sender
+        // ignores the window.
+        let window = WINDOW_CHUNKS * u64::from(chunk_bytes(cx.settings.max_message_bytes));
+        let is_accepted = |incoming: &&mut IncomingTransfer| {
+            (incoming.from, incoming.transfer) == (from, transfer)
+                && matches!(incoming.state, IncomingState::Receiving)
+                && end <= incoming.file.file_bytes
+                && end.saturating_sub(incoming.stored_bytes) <= 2 * window
+                && incoming.pending_chunks < MAX_PENDING_CHUNKS
+                && !bytes.is_empty()
+        };
+        let Some(incoming) = self.incoming.as_mut().filter(is_accepted) else { return };
+        incoming.last_heard = cx.now;
+        if offset != incoming.next_offset {
+            return incoming.acknowledge(cx, TransferStage::Receiving);
+        }
+        incoming.next_offset = end;
+        incoming.pending_chunks += 1;
+        cx.push(Output::StageChunk { hash: incoming.file.hash, offset, bytes });
+    }
+
+    /// Handles the report that the first `stored_bytes` bytes are stored.
+    ///
+    /// `machine` is the state of this member.
+    pub fn on_staged(
+        &mut self,
+        cx: &mut Context,
+        machine: &StateMachine,
+        hash: u64,
+        stored_bytes: u64,
+    ) {
+        let incoming = self.incoming.as_mut().filter(|incoming| incoming.file.hash == hash);
+        let Some(incoming) = incoming else { return };
+        match incoming.state {
+            IncomingState::Opening => incoming.state = IncomingState::Receiving,
+            IncomingState::Receiving => {
+                // The report may belong to an abandoned transfer of the same file.
+                incoming.pending_chunks = incoming.pending_chunks.saturating_sub(1);
+            }
+            _ => return,
+        }
+        incoming.stored_bytes = stored_bytes;
+        if incoming.pending_chunks == 0 {
+            // The disk ignores chunks after a gap. The sender must send them again.
+            incoming.next_offset = stored_bytes;
+        }
+        incoming.acknowledge(cx, TransferStage::Receiving);
+        if stored_bytes == incoming.file.file_bytes {
+            incoming.state = IncomingState::Verifying;
+            // Without a snapshot, the state is empty, or that of a former member. A state that has
+            // passed the snapshot meanwhile may have freed records that are not garbage there.
+            let is_base =
+                self.saved.is_some() && machine.applied().0 <= incoming.file.metadata.index;
+            let base = is_base.then(|| Box::new(machine.mvcc().pin_history()));
+            cx.push(Output::StageFinish { hash, base });
+        }
+    }
+
+    /// Accepts the decoded state of a complete snapshot. Returns the Raft message that installs it.
+    pub fn on_stage_ready(
+        &mut self,
+        hash: u64,
+        file: SnapshotFile,
+        machine: StateMachine,
+    ) -> Option<(NodeId, Message)> {
+        let incoming = self.incoming.as_mut().filter(|incoming| incoming.file.hash == hash)?;
+        if matches!(incoming.state, IncomingState::Proposed(_) | IncomingState::Installing(_)) {
+            return None;
+        }
+        incoming.state = IncomingState::Proposed(Box::new(StagedState { machine, file }));
+        Some((incoming.from, Message::snapshot(incoming.term, &incoming.file.metadata)))
+    }
+
+    /// Rejects the incoming snapshot if it has this hash, because it is invalid.
+    pub fn on_stage_failed(&mut self, cx: &mut Context, hash: u64, reason: String) {
+        cx.report(move |cluster, member| {
+            tracing::warn!(
+                %cluster, member, reason, "discarded an invalid snapshot from the leader"
+            );
+        });
+        if let Some(incoming) = self.incoming.take_if(|incoming| incoming.file.hash == hash) {
+            incoming.acknowledge(cx, TransferStage::Rejected);
+        }
+    }
+
+    /// Returns whether consensus must still accept or ignore the received snapshot.
+    pub fn is_proposed(&self) -> bool {
+        let state = self.incoming.as_ref().map(|incoming| &incoming.state);
+        matches!(state, Some(IncomingState::Proposed(_)))
+    }
+
+    /// Records that consensus has accepted the received snapshot, and will install it.
+    pub fn on_accepted(&mut self) {
+        let Some(incoming) = &mut self.incoming else { return };
+        incoming.state = match std::mem::replace(&mut incoming.state, IncomingState::Verifying) {
+            IncomingState::Proposed(staged) => IncomingState::Installing(staged),
+            other => other,
+        };
+    }
+
+    /// Ends the transfer of a snapshot that consensus ignored because the log has its entries.
+    pub fn finish_ignored(&mut self, cx: &mut Context) {
+        let is_ignored = |it: &mut IncomingTransfer| matches!(it.state, IncomingState::Proposed(_));
+        if let Some(incoming) = self.incoming.take_if(is_ignored) {
+            cx.push(Output::Unstage { hash: incoming.file.hash });
+            incoming.acknowledge(cx, TransferStage::Done);
+        }
+    }
+
+    /// Returns the state of the received snapshot, which consensus has installed.
+    pub fn install(
+        &mut self,
+        cx: &mut Context,
+        consensus: &mut Consensus,
+        metadata: &SnapshotMetadata,
+    ) -> Result<StateMachine> {
+        let incoming = self.incoming.take_if(|incoming| incoming.file.metadata == *metadata);
+        let Some(incoming) = incoming else { return Err(not_received()) };
+        incoming.acknowledge(cx, TransferStage::Done);
+        let IncomingState::Installing(staged) = incoming.state else { return Err(not_received()) };
+        let StagedState { machine, file } = *staged;
+        let index = file.metadata.index;
+        let bytes = file.file_bytes;
+        cx.report(move |cluster, member| {
+            tracing::info!(%cluster, member, %index, bytes, "installed a snapshot from the leader");
+        });
+        self.set_saved(consensus, file);
+        self.log_bytes = 0;
+        self.saved_value_bytes = machine.mvcc().written_value_bytes();
+        Ok(machine)
+    }
+}
+
+fn not_received() -> Error {
+    Error::new(ErrorKind::Halted, "the installed snapshot is not the received one")
+}

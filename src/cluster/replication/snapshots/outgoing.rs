@@ -1,0 +1,200 @@
+//! The sending side of snapshot transfers.
+
+use std::sync::Arc;
+
+use super::{Snapshots, WINDOW_CHUNKS, chunk_bytes};
+use crate::base::entry::SnapshotMetadata;
+use crate::base::ids::{NodeId, Term};
+use crate::base::time::Instant;
+use crate::cluster::envelope::{EnvelopeBody, TransferStage};
+use crate::cluster::io::{Output, SnapshotFile};
+use crate::cluster::replication::context::Context;
+use crate::mvcc::{Mvcc, ValueFiles};
+
+/// The maximum number of chunks that are being read from disk for one receiver.
+pub const MAX_PENDING_READS: u32 = 4;
+
+/// The transfer of a snapshot to one follower.
+#[derive(Debug)]
+pub struct OutgoingTransfer {
+    transfer: u64,
+    /// The term in which this member leads.
+    term: Term,
+    pub file: SnapshotFile,
+    /// The history files of the snapshot, which must stay until the receiver has its records.
+    pub(super) files: Option<Arc<dyn ValueFiles>>,
+    /// The receiver has stored all bytes before this offset.
+    acked: u64,
+    /// All bytes before this offset have been requested from the disk. `None` until the receiver
+    /// has responded to the last offer.
+    requested: Option<u64>,
+    /// The number of chunks that are being read from disk.
+    pub pending_reads: u32,
+    /// When the receiver last made progress.
+    last_progress: Instant,
+    /// When the snapshot was last offered.
+    last_offer: Instant,
+}
+
+impl OutgoingTransfer {
+    /// Returns the number of bytes that were requested from the disk, but not acknowledged.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn unacked_bytes(&self) -> u64 {
+        self.requested.map_or(0, |requested| requested - self.acked)
+    }
+
+    fn offer(&self) -> EnvelopeBody {
+        let Self { transfer, term, .. } = *self;
+        EnvelopeBody::SnapshotOffer { transfer, term, file: self.file.clone() }
+    }
+}
+
+impl Snapshots {
+    /// Starts to send the saved snapshot to a member, as the leader of `term`.
+    ///
+    /// Replaces an earlier transfer to the same member.
+    pub fn send(
+        &mut self,
+        cx: &mut Context,
+        mvcc: &Mvcc,
+        to: NodeId,
+        term: Term,
+        metadata: &SnapshotMetadata,
+    ) {
+        let Some(file) = self.saved.clone().filter(|saved| saved.metadata == *metadata) else {
+            return self.results.push((to, false));
+        };
+        self.last_transfer =
+            self.last_transfer.checked_add(1).expect("transfer numbers do not run out");
+        let outgoing = OutgoingTransfer {
+            transfer: self.last_transfer,
+            term,
+            file,
+            files: mvcc.files(),
+            acked: 0,
+            requested: None,
+            pending_reads: 0,
+            last_progress: cx.now,
+            last_offer: cx.now,
+        };
+        cx.send(to, &outgoing.offer());
+        self.outgoing.insert(to, outgoing);
+    }
+
+    /// Handles an acknowledgement from a receiver.
+    pub fn on_ack(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        transfer: u64,
+        stored_bytes: u64,
+        stage: TransferStage,
+    ) {
+        let is_current = |outgoing: &&mut OutgoingTransfer| {
+            outgoing.transfer == transfer && stored_bytes <= outgoing.file.file_bytes
+        };
+        let Some(outgoing) = self.outgoing.get_mut(&from).filter(is_current) else { return };
+        match stage {
+            TransferStage::Done => return self.finish(cx, from, true),
+            TransferStage::Rejected => {
+                // The snapshot is damaged. Take a new one, unless a newer one already exists.
+                self.is_requested |= self.saved.as_ref() == Some(&outgoing.file);
+                return self.finish(cx, from, false);
+            }
+            TransferStage::Receiving => {}
+        }
+        if stored_bytes > outgoing.acked || outgoing.requested.is_none() {
+            outgoing.last_progress = cx.now;
+        }
+        // The first response to an offer sets the start offset. It can be lower than an earlier
+        // acknowledgement, because a receiver can lose stored chunks when it restarts. Later
+        // responses only increase the offset.
+        let first = outgoing.requested.is_none().then_some(stored_bytes);
+        outgoing.acked = first.unwrap_or(outgoing.acked).max(stored_bytes);
+        let mut requested = outgoing.requested.unwrap_or(stored_bytes).max(stored_bytes);
+        let chunk_bytes = chunk_bytes(cx.peers.max_envelope_bytes(from));
+        let window = WINDOW_CHUNKS * u64::from(chunk_bytes);
+        let window_end = (outgoing.acked + window).min(outgoing.file.file_bytes);
+        // A delayed acknowledgement can move the window while chunks of the previous window are
+        // still being read. These chunks count towards the limit as well.
+        while requested < window_end && outgoing.pending_reads < MAX_PENDING_READS {
+            let remaining = outgoing.file.file_bytes - requested;
+            let len = u32::try_from(remaining.min(chunk_bytes.into())).expect("at most one chunk");
+            let index = outgoing.file.metadata.index;
+            let offset = requested;
+            cx.push(Output::ReadChunk { to: from, transfer, index, offset, len });
+            requested += u64::from(len);
+            outgoing.pending_reads += 1;
+        }
+        assert!(
+            (outgoing.acked..=outgoing.file.file_bytes).contains(&requested),
+            "offset {requested} is outside the unacknowledged part of the file: {outgoing:?}"
+        );
+        outgoing.requested = Some(requested);
+    }
+
+    /// Ends an outgoing transfer. Consensus must learn the result (R14).
+    fn finish(&mut self, cx: &Context, to: NodeId, sent: bool) {
+        let file = self.outgoing.remove(&to).expect("the transfer is running").file;
+        self.results.push((to, sent));
+        if sent {
+            let peer = cx.peers.name(to);
+            let index = file.metadata.index;
+            let bytes = file.file_bytes;
+            cx.report(move |cluster, member| {
+                tracing::info!(
+                    %cluster, member, peer, %index, bytes, "sent a snapshot to another member"
+                );
+            });
+        }
+    }
+
+    /// Sends a chunk that was read from disk, if its transfer is still running.
+    pub fn on_chunk_read(
+        &mut self,
+        cx: &mut Context,
+        to: NodeId,
+        transfer: u64,
+        offset: u64,
+        bytes: bytes::Bytes,
+    ) {
+        let outgoing = self.outgoing.get_mut(&to).filter(|it| it.transfer == transfer);
+        let Some(outgoing) = outgoing else { return };
+        outgoing.pending_reads =
+            outgoing.pending_reads.checked_sub(1).expect("the transfer has requested the chunk");
+        cx.send(to, &EnvelopeBody::Chunk { transfer, offset, bytes });
+    }
+
+    /// Ends a transfer whose snapshot file no longer exists, if it is still running.
+    pub fn on_chunk_lost(&mut self, cx: &Context, to: NodeId, transfer: u64) {
+        if self.outgoing.get(&to).is_some_and(|it| it.transfer == transfer) {
+            self.finish(cx, to, false);
+        }
+    }
+
+    /// Repeats the offers of stalled transfers, and ends transfers that stay stalled.
+    pub fn tick(&mut self, cx: &mut Context) {
+        let now = cx.now;
+        let retry_interval = cx.settings.retry_interval();
+        let stall_timeout = cx.settings.stall_timeout();
+        let mut stalled = Vec::new();
+        for (&to, outgoing) in self.outgoing.iter_mut() {
+            let idle_time = now.since(outgoing.last_progress);
+            if idle_time >= stall_timeout {
+                stalled.push(to);
+            } else if idle_time.min(now.since(outgoing.last_offer)) >= retry_interval
+                // While the disk is slow, a new offer would only cause more reads.
+                && outgoing.pending_reads == 0
+            {
+                outgoing.last_offer = now;
+                outgoing.requested = None;
+                cx.send(to, &outgoing.offer());
+            }
+        }
+        stalled.into_iter().for_each(|to| self.finish(cx, to, false));
+        self.send_request(cx, false);
+        // A sender that has disappeared must not prevent this member from taking snapshots itself.
+        // The staged bytes stay on disk: if the same file is offered again, the transfer resumes.
+        drop(self.incoming.take_if(|incoming| incoming.is_stalled(now, stall_timeout)));
+    }
+}

@@ -1,0 +1,104 @@
+//! The records of a snapshot, which the receiver fetches after the file that lists them.
+//!
+//! A repair uses the same two messages (`../repair.rs`). Each member has at most one request of
+//! each kind under way, and repeats it if no response arrives.
+
+use bytes::Bytes;
+
+use super::Snapshots;
+use super::incoming::IncomingState;
+use crate::base::ids::NodeId;
+use crate::base::time::Instant;
+use crate::cluster::envelope::{EnvelopeBody, HEADER_BYTES};
+use crate::cluster::io::{Output, RecordsRead};
+use crate::cluster::replication::context::Context;
+use crate::mvcc::{Mvcc, PositionList};
+
+/// The maximum number of requests of one member whose records are being read.
+pub const MAX_READS_PER_MEMBER: usize = 2;
+
+/// The maximum size of the records in a response. A single record can be larger.
+const MAX_RECORDS_BYTES: usize = 2 << 20;
+
+/// The request of a receiver for the next records.
+#[derive(Debug)]
+pub(super) struct RecordsRequest {
+    positions: PositionList,
+    sent_at: Instant,
+}
+
+impl Snapshots {
+    /// Requests the records that the staged snapshot still lacks.
+    pub fn on_records_wanted(&mut self, cx: &mut Context, hash: u64, positions: PositionList) {
+        let incoming = self.incoming.as_mut().filter(|incoming| incoming.file.hash == hash);
+        if let Some(incoming) = incoming.filter(|it| matches!(it.state, IncomingState::Verifying)) {
+            self.last_request += 1;
+            incoming.last_heard = cx.now;
+            incoming.state = IncomingState::Fetching(RecordsRequest { positions, sent_at: cx.now });
+            self.send_request(cx, true);
+        }
+    }
+
+    /// Sends the request for records if it is new, or if its response is overdue.
+    pub(super) fn send_request(&mut self, cx: &mut Context, is_new: bool) {
+        if let Some(incoming) = &mut self.incoming
+            && let IncomingState::Fetching(RecordsRequest { positions, sent_at }) =
+                &mut incoming.state
+            && (is_new || cx.now.since(*sent_at) >= cx.settings.retry_interval())
+        {
+            *sent_at = cx.now;
+            let request = self.last_request;
+            let positions = positions.clone();
+            cx.send(incoming.from, &EnvelopeBody::FetchRecords { request, positions });
+        }
+    }
+
+    /// Passes records to the disk if they are the response to the current request.
+    pub fn on_records(&mut self, cx: &mut Context, from: NodeId, request: u64, records: &Bytes) {
+        if let Some(incoming) = &mut self.incoming
+            && (incoming.from, self.last_request) == (from, request)
+            && matches!(incoming.state, IncomingState::Fetching(_))
+        {
+            incoming.state = IncomingState::Verifying;
+            incoming.last_heard = cx.now;
+            cx.push(Output::StageRecords { hash: incoming.file.hash, records: records.clone() });
+        }
+    }
+
+    /// Starts to read the records that another member requests, for a catch-up or a repair.
+    pub fn on_fetch(
+        &mut self,
+        cx: &mut Context,
+        mvcc: &Mvcc,
+        (to, request): (NodeId, u64),
+        positions: PositionList,
+    ) {
+        let pending = self.reading.iter().filter(|(member, _)| *member == to).count();
+        if pending >= MAX_READS_PER_MEMBER || !self.reading.insert((to, request)) {
+            return;
+        }
+        // The transfer keeps the files of its snapshot, whose records may be freed by now.
+        let transfer = self.outgoing.get(&to).and_then(|outgoing| outgoing.files.clone());
+        let files = transfer.or_else(|| mvcc.files());
+        let reader = mvcc.reader();
+        let room = cx.peers.max_envelope_bytes(to) - HEADER_BYTES - 2 * size_of::<u64>();
+        let max_bytes = room.min(MAX_RECORDS_BYTES);
+        let read = RecordsRead { to, request, positions, files, reader, max_bytes };
+        cx.push(Output::ReadRecords(Box::new(read)));
+    }
+
+    /// Sends the records that were read for another member.
+    pub fn on_records_read(
+        &mut self,
+        cx: &mut Context,
+        to: NodeId,
+        request: u64,
+        records: Option<Bytes>,
+    ) {
+        if self.reading.remove(&(to, request))
+            && let Some(records) = records
+        {
+            cx.send(to, &EnvelopeBody::Records { request, records });
+        }
+    }
+}

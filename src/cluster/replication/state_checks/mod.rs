@@ -1,0 +1,299 @@
+//! State checks: the members compare their states regularly, to find one that has diverged.
+//!
+//! The leader proposes an entry without an effect. Each member that applies it takes the
+//! [fingerprint](crate::state_machine::StateMachine::fingerprint) of its state, and asks all voters
+//! for theirs. Each member decides only about itself, so the hash of the leader counts once, like
+//! that of any other voter:
+//!
+//! | a member finds | result |
+//! |---|---|
+//! | its hash at all voters | the check has passed |
+//! | its hash at a majority | it continues, and logs the voters that differ or do not respond |
+//! | another hash at a majority | it has *diverged*: it stops serving, and heals |
+//! | another hash, and no majority for any | it raises its alarm, and continues |
+//! | too few hashes at the deadline | the check is incomplete, and an alarm stays |
+//!
+//! A snapshot copies the state of the leader, and its receiver would then confirm a wrong hash. So
+//! the leader checks its state before it sends a snapshot, and sends none while it is disputed.
+
+mod comparison;
+
+use std::collections::VecDeque;
+
+pub use self::comparison::HashReport;
+use self::comparison::{HashComparison, is_majority};
+use super::Replica;
+use super::disk::DiskState;
+use super::leadership::resign;
+use crate::base::entry::LogPosition;
+use crate::base::ids::{Index, NodeId};
+use crate::base::time::Instant;
+use crate::base::vec_map::VecMap;
+use crate::cluster::consensus::Consensus;
+use crate::cluster::envelope::EnvelopeBody;
+use crate::cluster::members::{Admission, ReplicaEnd};
+use crate::cluster::replication::ServingState;
+use crate::cluster::replication::context::Context;
+use crate::state_machine::{Command, StateMachine};
+
+/// The number of its own hashes that a member keeps for members that lag.
+const KEPT_HASHES: usize = 16;
+
+/// The state checks of this member. See the module documentation.
+#[derive(Debug)]
+pub struct StateChecks {
+    /// When this member proposes the next check, if it leads.
+    next_at: Instant,
+    /// The index of the last check that this member has proposed.
+    proposed: Index,
+    /// The hashes of this member at the last checks, the oldest first.
+    own: VecDeque<HashReport>,
+    running: Option<RunningCheck>,
+    /// The last check in which a majority had the hash of this member.
+    confirmed: Index,
+    /// Since when the snapshot for each member has waited for a check.
+    waiting: VecMap<NodeId, Instant>,
+    /// The voters that differed and that were missing in the last check, so each is logged once.
+    logged: (Vec<NodeId>, Vec<NodeId>),
+    /// Whether a voter had another hash, and no majority has confirmed this member since.
+    pub has_alarm: bool,
+    /// The last check in which all voters had the hash of this member.
+    pub passed: Index,
+}
+
+/// A check that waits for the hashes of other members.
+#[derive(Debug)]
+struct RunningCheck {
+    comparison: HashComparison,
+    /// When this member first asked for the hashes. Of many checks in a row, it asks for the last.
+    asked_at: Option<Instant>,
+    retry_at: Instant,
+}
+
+impl StateChecks {
+    pub fn new(first_at: Instant) -> Self {
+        Self {
+            next_at: first_at,
+            proposed: Index::default(),
+            own: VecDeque::new(),
+            running: None,
+            confirmed: Index::default(),
+            waiting: VecMap::new(),
+            logged: Default::default(),
+            has_alarm: false,
+            passed: Index::default(),
+        }
+    }
+
+    /// Ends the check of a state that a snapshot has replaced.
+    pub fn on_state_replaced(&mut self) {
+        self.running = None;
+    }
+
+    /// Starts a check after its entry was applied.
+    pub fn on_applied(&mut self, cx: &mut Context, machine: &StateMachine) {
+        let (index, term) = machine.applied();
+        let own = HashReport::new(LogPosition { index, term }, machine.fingerprint());
+        if self.own.len() == KEPT_HASHES {
+            self.own.pop_front();
+        }
+        self.own.push_back(own);
+        self.next_at = cx.now.after(cx.settings.state_check_interval);
+        // The new check replaces one whose responses may still be on their way.
+        let is_late = |at| cx.now.since(at) >= cx.settings.election / 2;
+        if self.running.as_ref().is_some_and(|it| it.asked_at.is_some_and(is_late))
+            || self.is_disputed()
+        {
+            self.finish(cx);
+        }
+        let comparison = HashComparison::new(cx.identity.node, own, machine.conf().clone());
+        let running = RunningCheck { comparison, asked_at: None, retry_at: cx.now };
+        self.running = is_enabled(cx).then_some(running);
+    }
+
+    fn is_disputed(&self) -> bool {
+        self.has_alarm || self.running.as_ref().is_some_and(|it| it.comparison.is_disputed())
+    }
+
+    /// Asks the voters whose hashes are missing, or ends the running check at its deadline.
+    fn ask(&mut self, cx: &mut Context) {
+        let Some(running) = &mut self.running else { return };
+        if cx.now.since(*running.asked_at.get_or_insert(cx.now)) >= cx.settings.stall_timeout() {
+            return self.finish(cx);
+        }
+        if cx.now >= running.retry_at {
+            running.retry_at = cx.now.after(cx.settings.retry_interval());
+            let body = EnvelopeBody::Hash { report: running.comparison.own, wants_reply: true };
+            for id in running.comparison.missing() {
+                if cx.peers.is_member(id) {
+                    cx.send(id, &body);
+                }
+            }
+        }
+    }
+
+    /// Draws the conclusions from the hashes so far. Returns whether this member has diverged.
+    fn evaluate(&mut self, cx: &mut Context) -> bool {
+        let Some(RunningCheck { comparison, .. }) = &self.running else { return false };
+        if comparison.is_outvoted() {
+            let index = comparison.own.index;
+            let peers = names(cx, &comparison.differing());
+            cx.report(move |cluster, member| {
+                tracing::error!(
+                    %cluster, member, %index, peers,
+                    "the state of this member differs from that of a majority: it stops serving"
+                );
+            });
+            self.running = None;
+            return true;
+        }
+        if comparison.is_confirmed() {
+            self.confirmed = comparison.own.index;
+            if std::mem::take(&mut self.has_alarm) {
+                cx.report(move |cluster, member| {
+                    tracing::info!(%cluster, member, "a majority confirms this member again");
+                });
+            }
+        }
+        if comparison.missing().is_empty() {
+            self.finish(cx);
+        }
+        false
+    }
+
+    /// Ends the running check, and reports its result.
+    fn finish(&mut self, cx: &mut Context) {
+        let Some(RunningCheck { comparison, .. }) = self.running.take() else { return };
+        let index = comparison.own.index;
+        let differing = comparison.differing();
+        let mut missing = comparison.missing();
+        if differing.is_empty() && missing.is_empty() {
+            self.passed = index;
+        }
+        // A member that was replaced meanwhile needs no attention.
+        missing.retain(|id| cx.peers.is_member(*id));
+        cx.counters.incomplete_checks += u64::from(!missing.is_empty());
+        let peers = names(cx, &differing);
+        if comparison.is_disputed() {
+            if !std::mem::replace(&mut self.has_alarm, true) {
+                cx.report(move |cluster, member| {
+                    tracing::error!(
+                        %cluster, member, %index, peers,
+                        "the states of the members differ, and none has a majority"
+                    );
+                });
+            }
+        } else if !differing.is_empty() && differing != self.logged.0 {
+            cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, %index, peers,
+                    "the state of another member differs from that of a majority"
+                );
+            });
+        }
+        if !missing.is_empty() && missing != self.logged.1 {
+            let peers = names(cx, &missing);
+            cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, %index, peers,
+                    "a state check is incomplete: some voters have not sent their hashes"
+                );
+            });
+        }
+        self.logged = (differing, missing);
+    }
+}
+
+/// Runs the state checks, and ends the replica if its state has diverged.
+pub struct StateCheckHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    disk: &'a DiskState,
+    consensus: &'a mut Consensus,
+    checks: &'a mut StateChecks,
+    admission: &'a mut Admission,
+}
+
+impl<'a> StateCheckHandler<'a> {
+    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, disk, .. } = node;
+        let Replica { consensus, checks, admission, .. } = replica;
+        Self { cx, machine, disk, consensus, checks, admission }
+    }
+
+    /// Proposes a check if one is due, and continues the running one. Runs once per tick.
+    pub fn tick(&mut self) {
+        if !self.admission.is_admitted() {
+            return;
+        }
+        let Self { cx, checks, .. } = self;
+        checks.waiting.retain(|_, since| cx.now.since(*since) < cx.settings.election * 2);
+        // A check must not use up the reserve of a full disk.
+        if cx.is_leader()
+            && cx.now >= checks.next_at
+            && is_enabled(cx)
+            && (self.machine.members().len() > 1 || checks.has_alarm)
+            && self.disk.refusal(cx).is_none()
+            && self.consensus.propose(vec![cx.encode_once(&Command::CheckState)]).is_ok()
+        {
+            checks.next_at = cx.now.after(cx.settings.state_check_interval);
+            checks.proposed = self.consensus.last_index();
+        }
+        checks.ask(cx);
+        self.evaluate();
+    }
+
+    /// Handles the hash of another member.
+    pub fn on_hash(&mut self, from: NodeId, report: &HashReport, wants_reply: bool) {
+        let own = self.checks.own.iter().find(|own| own.is_comparable(report));
+        if let Some(&report) = own.filter(|_| wants_reply) {
+            self.cx.send(from, &EnvelopeBody::Hash { report, wants_reply: false });
+        }
+        if let Some(running) = &mut self.checks.running {
+            running.comparison.add(from, report);
+            self.evaluate();
+        }
+    }
+
+    fn evaluate(&mut self) {
+        if self.checks.evaluate(self.cx) {
+            // This only saves the others an election timeout.
+            resign(self.cx, self.machine, self.consensus);
+            self.admission.end(ReplicaEnd::Diverged);
+        }
+    }
+
+    /// Returns whether this leader may send its snapshot at `index`. If not, consensus asks again.
+    ///
+    /// The snapshot waits for a check for at most an election timeout, and only if the other voters
+    /// can complete one: the quorum may depend on the receiver.
+    pub fn may_send_snapshot(&mut self, to: NodeId, index: Index) -> bool {
+        let Self { cx, checks, .. } = self;
+        if !self.admission.is_admitted() || checks.is_disputed() {
+            return false;
+        }
+        let is_witness = |id| id != to && !cx.peers.is_lost(id);
+        let conf = self.machine.conf();
+        let can_check = is_enabled(cx) && conf.voters.len() > 1 && is_majority(conf, is_witness);
+        if can_check && checks.confirmed < index {
+            if checks.proposed < index {
+                checks.next_at = cx.now;
+            }
+            let since = *checks.waiting.get_or_insert_with(to, || cx.now);
+            if cx.now.since(since) < cx.settings.election {
+                return false;
+            }
+        }
+        checks.waiting.remove(&to);
+        true
+    }
+}
+
+fn is_enabled(cx: &Context) -> bool {
+    !cx.settings.state_check_interval.is_zero() && cx.is_open
+}
+
+fn names(cx: &Context, ids: &[NodeId]) -> String {
+    let name = |id: &NodeId| Some(cx.peers.name(*id)).filter(|it| !it.is_empty());
+    ids.iter().map(|id| name(id).unwrap_or_else(|| id.to_string())).collect::<Vec<_>>().join(", ")
+}

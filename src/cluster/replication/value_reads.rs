@@ -1,0 +1,363 @@
+//! Reads of values that are not in memory. Other threads run them, so the event loop never waits.
+//!
+//! | waiter | what waits | if a value cannot be read or repaired |
+//! |---|---|---|
+//! | a caller | its read, or the response to its applied write | the request fails |
+//! | the next entry | that entry and all later ones | the member heals, or halts |
+//! | a new write | its proposal | the write is refused, and never logged |
+//!
+//! In the log, a write that needs a value that no member has would stop all members. A read that
+//! fails is repeated once, after the repair that it has caused (`repair.rs`).
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{Bytes, BytesMut};
+
+use super::ServingState;
+use super::client_responses::ClientResponses;
+use super::context::Context;
+use crate::base::entry::{Entry, EntryPages};
+use crate::base::time::Instant;
+use crate::cluster::io::{Output, RequestId, Response, ValueRead};
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::{KeyValues, MissingValues};
+use crate::requests::{AgentContext, PendingWrites, WriteOwner};
+use crate::state_machine::{
+    COMMAND_HEADER_BYTES, ClientWrite, Command, CommandResponse, StateMachine, StubSearch,
+    decode_request,
+};
+
+/// The maximum number of reads that run at the same time. The last one is reserved for entries.
+pub const MAX_VALUE_READS: usize = 8;
+
+/// The reads that have not ended. See the module documentation.
+#[derive(Debug, Default)]
+pub struct ValueReads {
+    /// By the id of their read.
+    waiters: BTreeMap<u64, PendingValues>,
+    /// The reads that have not started.
+    queued: VecDeque<Box<ValueRead>>,
+    /// The reads that have failed, each with the number of repairs that must end first. These
+    /// numbers never decrease.
+    parked: VecDeque<(u64, Box<ValueRead>)>,
+    running: usize,
+    last_id: u64,
+    /// The read for which the next entry waits, and since when it waits.
+    pub entry: Option<(u64, Instant)>,
+}
+
+#[derive(Debug)]
+struct PendingValues {
+    waiter: ValueWaiter,
+    /// `None` for an entry, which waits as long as it takes.
+    deadline: Option<Instant>,
+    has_failed: bool,
+}
+
+#[derive(Debug)]
+enum ValueWaiter {
+    Read(RequestId),
+    AppliedWrite(RequestId),
+    Entry,
+    /// The response that this member keeps for a client. A rewrite can discard its values.
+    KeptResponse(ClientWrite),
+    UnloggedWrite {
+        request_id: RequestId,
+        payload: BytesMut,
+        search: StubSearch,
+    },
+}
+
+impl ValueReads {
+    fn add(
+        &mut self,
+        cx: &mut Context,
+        waiter: ValueWaiter,
+        deadline: Option<Instant>,
+        mut read: Box<ValueRead>,
+    ) -> u64 {
+        deadline.into_iter().for_each(|at| cx.deadlines.add(at));
+        self.last_id += 1;
+        read.id = self.last_id;
+        self.waiters.insert(read.id, PendingValues { waiter, deadline, has_failed: false });
+        self.enqueue(read);
+        self.last_id
+    }
+
+    fn enqueue(&mut self, read: Box<ValueRead>) {
+        match self.waiters.get(&read.id).map(|pending| &pending.waiter) {
+            Some(ValueWaiter::Entry) => self.queued.push_front(read),
+            Some(_) => self.queued.push_back(read),
+            None => {}
+        }
+    }
+
+    /// Starts queued reads, as far as there is room.
+    pub fn start(&mut self, cx: &mut Context) {
+        while let Some(next) = self.queued.front() {
+            let is_for_entry = self.entry.is_some_and(|(id, _)| id == next.id);
+            if self.running + usize::from(!is_for_entry) >= MAX_VALUE_READS {
+                return;
+            }
+            self.running += 1;
+            cx.push(Output::ReadValues(self.queued.pop_front().expect("a read is queued")));
+        }
+    }
+
+    /// Ends the wait of the next entry, because the state or the log is replaced.
+    pub fn cancel_entry(&mut self) {
+        if let Some((id, _)) = self.entry.take() {
+            self.waiters.remove(&id);
+            self.queued.retain(|read| read.id != id);
+            self.parked.retain(|(_, read)| read.id != id);
+        }
+    }
+
+    /// Drops the reads of a replica that ends. The other reads no longer wait for its repairs.
+    pub fn on_replica_ended(&mut self) {
+        self.cancel_entry();
+        self.waiters.retain(|_, it| !matches!(it.waiter, ValueWaiter::KeptResponse(_)));
+        self.queued.retain(|read| self.waiters.contains_key(&read.id));
+        self.resume(u64::MAX);
+    }
+
+    /// Repeats the reads whose damage the first `ended` repairs have handled.
+    pub fn resume(&mut self, ended: u64) {
+        let count = self.parked.partition_point(|(awaited, _)| *awaited <= ended);
+        let waiting = self.parked.split_off(count);
+        for (_, read) in std::mem::replace(&mut self.parked, waiting) {
+            self.enqueue(read);
+        }
+    }
+
+    /// Fails the requests whose deadline has passed.
+    pub fn expire(&mut self, cx: &mut Context) {
+        let mut is_late =
+            |pending: &PendingValues| pending.deadline.is_some_and(|at| cx.has_passed(at));
+        let late: Vec<u64> =
+            self.waiters.iter().filter(|it| is_late(it.1)).map(|it| *it.0).collect();
+        for pending in late.iter().filter_map(|id| self.waiters.remove(id)) {
+            let text = "the deadline passed before the values were read from the disk";
+            pending.waiter.fail(cx, Error::new(ErrorKind::Timeout, text));
+        }
+        self.queued.retain(|read| self.waiters.contains_key(&read.id));
+        self.parked.retain(|(_, read)| self.waiters.contains_key(&read.id));
+    }
+
+    /// Appends the sizes and limits of the queues.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn sizes(&self, out: &mut Vec<crate::cluster::replication::inspect::BoundedSize>) {
+        let waiting = self.queued.len() + self.parked.len();
+        let sizes = [
+            ("running reads of values", self.running, MAX_VALUE_READS),
+            ("waiting reads of values", waiting, self.waiters.len()),
+            ("waiters of reads of values", self.waiters.len(), waiting + self.running),
+        ];
+        out.extend(
+            sizes
+                .map(|it| crate::cluster::replication::inspect::BoundedSize::new(it.0, it.1, it.2)),
+        );
+    }
+}
+
+impl ValueWaiter {
+    fn fail(self, cx: &mut Context, cause: Error) {
+        let (request_id, error) = match self {
+            Self::Read(request_id) | Self::UnloggedWrite { request_id, .. } => (request_id, cause),
+            // The kind of the cause would tell the caller that nothing was written.
+            Self::AppliedWrite(request_id) => {
+                let error = Error::new(ErrorKind::Unavailable, "the write was applied");
+                (request_id, error.because(cause).with_unknown_outcome())
+            }
+            Self::KeptResponse(_) => return,
+            Self::Entry => unreachable!("an entry has no deadline and no caller"),
+        };
+        cx.respond(request_id, Response::Failed(error));
+    }
+}
+
+/// The repair for which a failed read can wait.
+#[derive(Clone, Copy, Debug)]
+pub struct AwaitedRepair {
+    /// The number of repairs that will then have ended.
+    pub count: u64,
+    /// Whether waiting cannot help a read that has failed before.
+    pub is_hopeless: bool,
+}
+
+/// The result of a read that the replica has started for itself.
+pub enum ValueOutcome {
+    /// The next entry cannot be applied.
+    Lost(Error),
+    /// The complete response to the write of a client.
+    KeptResponse(ClientWrite, CommandResponse),
+}
+
+/// Starts reads of values, and continues their waiters.
+pub struct ValueHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a mut StateMachine,
+    writes: &'a mut PendingWrites,
+    values: &'a mut ValueReads,
+}
+
+impl<'a> ValueHandler<'a> {
+    pub fn new(node: &'a mut ServingState) -> Self {
+        let ServingState { cx, machine, writes, values, .. } = node;
+        Self { cx, machine, writes, values }
+    }
+
+    /// Starts the read of a caller.
+    pub fn read_values(&mut self, id: RequestId, missing: MissingValues, deadline: Instant) {
+        let read =
+            ValueRead::new(missing.files, self.machine.reader(), Response::Values(missing.stubs));
+        self.values.add(self.cx, ValueWaiter::Read(id), Some(deadline), read);
+    }
+
+    /// Responds to the write of a caller, after the values in the response have been read.
+    pub fn respond_with_values(
+        &mut self,
+        request_id: RequestId,
+        mut response: Response,
+        deadline: Instant,
+    ) {
+        if !(self.machine.mvcc().may_have_stubs() && response.has_stubs()) {
+            return self.cx.respond(request_id, response);
+        }
+        self.add_read(ValueWaiter::AppliedWrite(request_id), Some(deadline), response);
+    }
+
+    /// Reads the values of a response that is kept for a client, unless too many reads wait.
+    pub fn complete_kept_response(&mut self, write: ClientWrite, kept: &ClientResponses) {
+        const MAX_QUEUED: usize = 4096;
+        if self.values.queued.len() < MAX_QUEUED
+            && let Some(response) = kept.get(&write)
+        {
+            let deadline = Some(self.cx.now.after(self.cx.settings.stall_timeout()));
+            self.add_read(ValueWaiter::KeptResponse(write), deadline, Response::Applied(response));
+        }
+    }
+
+    /// Returns whether the next entry has the values that it needs. If not, they are being read.
+    pub fn prepare_entry(&mut self, next: &Entry) -> bool {
+        if self.values.entry.is_none() {
+            let stubs = self.machine.missing_values(next);
+            if !stubs.is_empty() {
+                let id = self.add_read(ValueWaiter::Entry, None, Response::Values(stubs));
+                self.values.entry = Some((id, self.cx.now));
+            }
+        }
+        self.values.entry.is_none()
+    }
+
+    fn add_read(
+        &mut self,
+        waiter: ValueWaiter,
+        deadline: Option<Instant>,
+        response: Response,
+    ) -> u64 {
+        let files = self.machine.mvcc().files().expect("a store with stubs has files");
+        let read = ValueRead::new(files, self.machine.reader(), response);
+        self.values.add(self.cx, waiter, deadline, read)
+    }
+
+    /// Accepts the write of a caller, after it has read the values that the write can need.
+    pub fn accept_write(&mut self, request_id: RequestId, payload: BytesMut, deadline: Instant) {
+        let body = || Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]);
+        let may_need =
+            self.machine.mvcc().may_have_stubs() && Command::encoded_may_need_values(&payload);
+        let command = may_need.then(|| decode_request(body()).ok()).flatten();
+        let ranges = command.map(|(command, _)| command.needed_values()).unwrap_or_default();
+        self.check_write(request_id, payload, StubSearch::new(ranges), deadline);
+    }
+
+    /// Reads the next values that a write can need, or proposes it if none is left.
+    fn check_write(
+        &mut self,
+        request_id: RequestId,
+        mut payload: BytesMut,
+        mut search: StubSearch,
+        deadline: Instant,
+    ) {
+        let stubs = search.step(self.machine.mvcc());
+        // Even a read of nothing lets other work run before the search continues.
+        if (!stubs.is_empty() || !search.is_complete()) && self.machine.mvcc().files().is_some() {
+            EntryPages::detach(&mut payload);
+            let waiter = ValueWaiter::UnloggedWrite { request_id, payload, search };
+            self.add_read(waiter, Some(deadline), Response::Values(stubs));
+        } else if let Err(error) =
+            self.writes.push(self.cx, WriteOwner::Caller(request_id), payload, deadline)
+        {
+            self.cx.respond(request_id, Response::Failed(error));
+        }
+    }
+
+    /// Fails the job in a response whose value is lost.
+    ///
+    /// The consumer would only release it, so the job would stay first and block its queue.
+    fn fail_claimed_job(&mut self, response: &Response) {
+        if let Response::Applied(CommandResponse::Claimed { revision, job: Some(job) }) = response
+            && let Some(failure) = job.lost_value_failure(*revision, &self.machine.mvcc().view())
+        {
+            self.writes.push_internal(
+                self.cx,
+                WriteOwner::Internal,
+                Command::Job(failure).encode(),
+            );
+        }
+    }
+
+    /// Handles a read that has ended. A node that is no member has no `repair`.
+    pub fn on_read(
+        &mut self,
+        read: Box<ValueRead>,
+        result: Result<()>,
+        repair: Option<AwaitedRepair>,
+    ) -> Option<ValueOutcome> {
+        self.values.running -= 1;
+        let pending = self.values.waiters.get_mut(&read.id)?;
+        if let Some(repair) = repair
+            && result.as_ref().is_err_and(|error| !error.is_too_large())
+        {
+            let may_wait = matches!(pending.waiter, ValueWaiter::Entry) && !repair.is_hopeless;
+            if !std::mem::replace(&mut pending.has_failed, true) || may_wait {
+                self.values.parked.push_back((repair.count, read));
+                return None;
+            }
+        }
+        let pending = self.values.waiters.remove(&read.id).expect("the waiter was just found");
+        let PendingValues { waiter, deadline, .. } = pending;
+        match (waiter, result, read.response) {
+            (ValueWaiter::Entry, Ok(()), Response::Values(whole)) => {
+                self.values.entry = None;
+                self.machine.provide_values(whole);
+            }
+            (ValueWaiter::Entry, result, _) => {
+                return Some(ValueOutcome::Lost(result.expect_err("an entry reads only values")));
+            }
+            (waiter, Err(error), response) => {
+                if matches!(waiter, ValueWaiter::AppliedWrite(_)) {
+                    self.fail_claimed_job(&response);
+                }
+                waiter.fail(self.cx, error);
+            }
+            (
+                ValueWaiter::Read(request_id) | ValueWaiter::AppliedWrite(request_id),
+                _,
+                response,
+            ) => {
+                self.cx.respond(request_id, response);
+            }
+            (ValueWaiter::KeptResponse(write), _, Response::Applied(response)) => {
+                return Some(ValueOutcome::KeptResponse(write, response));
+            }
+            (ValueWaiter::KeptResponse(_), ..) => {
+                unreachable!("a read keeps the kind of its response")
+            }
+            (ValueWaiter::UnloggedWrite { request_id, payload, search }, ..) => {
+                self.check_write(request_id, payload, search, deadline.expect("a write has one"));
+            }
+        }
+        None
+    }
+}

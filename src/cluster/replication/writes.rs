@@ -1,0 +1,225 @@
+//! The way of the pending writes (`requests/writes.rs`) to the log: a follower forwards them, and
+//! the leader proposes them.
+
+use bytes::Bytes;
+
+use super::Replica;
+use super::ServingState;
+use super::context::Context;
+use super::disk::DiskState;
+use super::lease_clock::LeaseTicker;
+use crate::base::ids::{Index, Term};
+use crate::cluster::consensus::Consensus;
+use crate::cluster::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
+use crate::cluster::io::Response;
+use crate::config::MAX_REQUEST_BYTES;
+use crate::requests::{AgentContext, PendingWrite, PendingWrites, WriteOwner};
+use crate::state_machine::{Command, StateMachine, decode_command, encoded_format};
+
+/// The size of the largest entry that any member may propose, in bytes.
+///
+/// It does not depend on the settings of this member, so each member accepts the entries of all
+/// others. An entry contains up to 512 bytes in addition to the request.
+const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES + 512;
+
+/// The maximum size of this node's own writes in one proposal, in bytes.
+const MAX_PROPOSAL_BYTES: usize = 4 << 20;
+
+/// What this leader has yet to propose, apart from its own writes.
+#[derive(Debug, Default)]
+pub struct Proposals {
+    pub forwarded: ForwardedWrites,
+    /// The last step of a large command that this leader has proposed: the term, and the index of
+    /// the entry before the step. It prevents proposing a step twice.
+    continued: Option<(Term, Index)>,
+}
+
+/// The writes that other members forwarded to this leader, for the next proposal.
+#[derive(Debug, Default)]
+pub struct ForwardedWrites {
+    pub payloads: Vec<Bytes>,
+    /// Whether one of them reads the lease clock.
+    reads_clock: bool,
+}
+
+/// Forwards or proposes writes.
+pub struct WriteHandler<'a> {
+    cx: &'a mut Context,
+    machine: &'a StateMachine,
+    disk: &'a DiskState,
+    writes: &'a mut PendingWrites,
+    consensus: &'a mut Consensus,
+    proposals: &'a mut Proposals,
+    lease_clock: &'a mut LeaseTicker,
+}
+
+impl<'a> WriteHandler<'a> {
+    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, disk, writes, .. } = node;
+        let Replica { consensus, proposals, lease_clock, .. } = replica;
+        Self { cx, machine, disk, writes, consensus, proposals, lease_clock }
+    }
+
+    /// Starts the lease clock of a new leader once it has applied an entry of its own term.
+    pub fn start_lease_clock(&mut self) {
+        let Self { cx, machine, .. } = self;
+        if cx.is_leader() && cx.is_open && machine.applied().1 == cx.role.term {
+            self.lease_clock.start(cx.role.term, &machine.tick_demand());
+        }
+    }
+
+    /// Checks the writes that another member forwarded. The next proposal contains the valid ones.
+    pub fn accept_forwarded(&mut self, envelope: &Envelope, writes: Vec<Bytes>) {
+        if !self.cx.is_leader() {
+            return;
+        }
+        let room = self.disk.majority_room(self.cx);
+        for payload in writes {
+            let valid = decode_command(payload.clone()).ok().filter(|(origin, command)| {
+                payload.len() <= MAX_ENTRY_BYTES
+                    && origin.node == envelope.from
+                    && origin.incarnation == envelope.from_incarnation
+                    && !command.is_from_leader()
+            });
+            match valid {
+                // The sender has applied a raise before this leader, and sends the write again.
+                Some(_) if encoded_format(&payload) > Some(self.cx.format) => {}
+                // Ignore the write. This leader also reports the full disks to all members, and the
+                // member that forwarded the write then fails it.
+                Some((_, command)) if !room.allows(&command, self.machine) => {}
+                Some((_, command)) => {
+                    self.proposals.forwarded.reads_clock |= command.reads_clock();
+                    self.proposals.forwarded.payloads.push(payload);
+                }
+                None => self.cx.counters.dropped.malformed += 1,
+            }
+        }
+    }
+
+    /// Proposes the next step of a command that takes several log entries, if this member leads.
+    pub fn continue_command(&mut self) {
+        let step = self.machine.unfinished_since().map(|index| (self.cx.role.term, index));
+        if step.is_none() || step == self.proposals.continued || !self.cx.is_leader() {
+            return;
+        }
+        let payload = self.cx.encode_once(&Command::Continue);
+        // If the log rejects the entry, the next tick tries again.
+        if self.consensus.propose(vec![payload]).is_ok() {
+            self.proposals.continued = step;
+        }
+    }
+
+    /// Removes and returns the unsent writes for which the disks have no room.
+    pub fn take_refused(&mut self) -> Vec<(WriteOwner, Response)> {
+        let Some(route) = self.cx.route() else { return Vec::new() };
+        if self.machine.unfinished_since().is_none() {
+            self.writes.resume_postponed(self.machine.members().pending().is_some());
+        }
+        let Some((room, reason)) = self.disk.refusal(self.cx) else { return Vec::new() };
+        let fits = |payload: &Bytes| {
+            decode_command(payload.clone())
+                .is_ok_and(|(_, command)| room.allows(&command, self.machine))
+        };
+        self.writes.refuse_unsent(route, reason, fits)
+    }
+
+    /// Sends the unsent writes to the leader, or proposes them if this member leads.
+    pub fn send(&mut self) {
+        let Some(leader) = self.cx.role.leader else { return };
+        if self.cx.is_leader() {
+            while self.propose_batch() {}
+            return;
+        }
+        self.proposals.forwarded = ForwardedWrites::default();
+        // Each write has a length prefix of 4 bytes and a header of 44 bytes. The length prefixes
+        // therefore take at most one twelfth of the space. The number of writes takes 4 bytes. A
+        // larger write is forwarded alone, in pieces.
+        let max_envelope_bytes = self.cx.peers.max_envelope_bytes(leader);
+        let max_bytes = (max_envelope_bytes - HEADER_BYTES - 4) / 12 * 11;
+        loop {
+            let batch = self.next_batch(max_bytes);
+            if batch.is_empty() {
+                return;
+            }
+            self.cx.send(leader, &EnvelopeBody::Forward(batch));
+        }
+    }
+
+    /// Returns the next unsent writes. Those of callers wait until a new cluster is open.
+    fn next_batch(&mut self, max_bytes: usize) -> Vec<Bytes> {
+        let is_open = self.cx.is_open;
+        let may_send = |_, write: &PendingWrite| is_open || !waits_until_open(write);
+        self.writes.next_batch(self.cx, max_bytes, may_send)
+    }
+
+    /// Proposes the next batch of own and forwarded writes. Returns false if there are no more.
+    fn propose_batch(&mut self) -> bool {
+        let own = self.next_batch(MAX_PROPOSAL_BYTES);
+        let ForwardedWrites { payloads: mut batch, reads_clock } =
+            std::mem::take(&mut self.proposals.forwarded);
+        let reads_clock = reads_clock || own.iter().any(Command::encoded_reads_clock);
+        batch.extend(own);
+        let demand = &self.machine.tick_demand();
+        let advance = self.lease_clock.advance_for_batch(self.cx.now, demand, reads_clock);
+        if let Some(advance) = advance {
+            batch.insert(0, self.cx.encode_once(&Command::Tick { advance }));
+        }
+        if batch.is_empty() {
+            return false;
+        }
+        if self.consensus.propose(batch).is_err() {
+            // Forwarded writes are dropped here. Their senders send them again.
+            self.writes.on_batch_rejected();
+            self.lease_clock.on_rejected(self.cx.now.after(self.cx.settings.tick));
+            return false;
+        }
+        if let Some(advance) = advance {
+            self.lease_clock.on_proposed(self.cx.now, advance);
+        }
+        true
+    }
+}
+
+/// Returns whether a write must wait until a new cluster is open.
+fn waits_until_open(write: &PendingWrite) -> bool {
+    matches!(write.owner, WriteOwner::Caller(_) | WriteOwner::Lease(_))
+        && !Command::encoded_changes_members(&write.payload)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::{BootId, Incarnation, NodeId, Revision};
+    use crate::base::time::Instant;
+    use crate::cluster::replication::context::tests::context;
+    use crate::requests::RequestId;
+    use crate::state_machine::{MemberChange, Origin};
+
+    /// BST-22
+    #[test]
+    fn an_entry_of_another_boot_or_member_is_not_an_own_write() {
+        let identity = context().identity;
+        let own = identity.origin(1, 0);
+        assert!(identity.has_made(&own));
+        assert!(!identity.has_made(&Origin { boot: BootId::new(2), ..own }));
+        assert!(!identity.has_made(&Origin { incarnation: Incarnation::new(50), ..own }));
+        assert!(!identity.has_made(&Origin { node: NodeId::new(5), ..own }));
+    }
+
+    /// BST-20
+    #[test]
+    fn the_writes_of_callers_wait_until_the_cluster_opens() {
+        let mut writes = PendingWrites::new();
+        let mut cx = context();
+        let compact = Command::Compact { revision: Revision::new(1) };
+        let change = Command::ChangeMembers(Box::new(MemberChange::SetVoters { count: 1 }));
+        for (owner, command) in [
+            (WriteOwner::Caller(RequestId(0)), &compact),
+            (WriteOwner::Caller(RequestId(1)), &change),
+            (WriteOwner::Announcement, &compact),
+        ] {
+            writes.push(&mut cx, owner, command.encode(), Instant::default()).unwrap();
+        }
+        assert_eq!(Vec::from_iter(writes.iter().map(waits_until_open)), [true, false, false]);
+    }
+}

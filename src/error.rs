@@ -1,0 +1,571 @@
+//! The error type of the library.
+//!
+//! [`Error`] is opaque: callers classify it by its kind and print it for people, so new causes can
+//! be added without a breaking change.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use crate::base::ids::Revision;
+
+/// The result type of this crate.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The error type of this crate.
+///
+/// [`kind`](Self::kind) and the `is_*` methods classify it. Its text contains the invalid value,
+/// the limit that the value exceeds, and every underlying cause, such as "No space left on device".
+/// Therefore [`source`](std::error::Error::source) returns `None`. [`io_error`](Self::io_error) and
+/// [`codec_error`](Self::codec_error) return the underlying errors.
+pub struct Error(Box<Inner>);
+
+#[derive(Clone)]
+struct Inner {
+    kind: ErrorKind,
+    /// The complete text, including the texts of all causes.
+    message: String,
+    cause: Option<Arc<dyn std::error::Error + Send + Sync>>,
+    outcome: WriteOutcome,
+}
+
+/// The kind of an error: see [`Error::kind`](crate::Error::kind).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// The caller passed a value that is never accepted.
+    Invalid,
+    /// A value exceeds a configured limit.
+    TooLarge,
+    /// A setting is invalid.
+    Config,
+    /// The requested revision has been compacted. Holds the oldest readable revision.
+    Compacted(Revision),
+    /// The requested revision does not exist yet. Holds the current revision.
+    FutureRevision(Revision),
+    /// The lease does not exist.
+    LeaseNotFound,
+    /// A lease with this id already exists.
+    LeaseExists,
+    /// The key of a put with `ignore_value` or `ignore_lease` does not exist.
+    KeyNotFound,
+    /// A transaction writes the same key twice.
+    DuplicateKey,
+    /// Every attempt of a transaction conflicted with other writes.
+    Conflict,
+    /// A lock, a leadership or a session has been lost.
+    Lost,
+    /// The request is outside the [`Access`](crate::Access) of the handle or the client.
+    PermissionDenied,
+    /// The members no longer accept this client.
+    Refused,
+    /// The live data has reached the quota.
+    NoSpace,
+    /// A bounded queue is full.
+    Overloaded,
+    /// The deadline has passed.
+    Timeout,
+    /// No leader is known, or the leader has changed.
+    Unavailable,
+    /// No member has this id.
+    MemberNotFound,
+    /// Another member has this name or address.
+    MemberExists,
+    /// This node or one of its seeds has the data of a cluster already.
+    ClusterExists,
+    /// A change of the members would leave the cluster without a quorum.
+    NoQuorum,
+    /// The member was removed from its cluster.
+    Removed,
+    /// The data directory is an old copy, and the member cannot heal by itself.
+    DataLost,
+    /// The node is closed or closing.
+    Closed,
+    /// The node stopped itself after a failure.
+    Halted,
+    /// Another node has the directory open.
+    Locked,
+    /// The directory belongs to another cluster or member.
+    Foreign,
+    /// This release does not support the format of a file, a cluster or a client.
+    UnsupportedFormat,
+    /// Stored bytes are damaged.
+    Corrupt,
+    /// A stored value cannot be decoded as the requested type.
+    Undecodable,
+    /// The operating system returned an error.
+    Io,
+}
+
+/// Whether a write that returned an error may have been applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum WriteOutcome {
+    /// The write was not applied and never will be.
+    NotApplied,
+    /// The write may have been applied, or may still be applied, at most once. Read the key to find
+    /// out, or repeat the write in a transaction that compares the modification revision.
+    Unknown,
+}
+
+impl Error {
+    /// Creates an error, for example to test how your code handles it.
+    ///
+    /// Its [outcome](Self::outcome) is [`WriteOutcome::NotApplied`].
+    ///
+    /// ```
+    /// use quorate::{Error, ErrorKind};
+    ///
+    /// fn may_repeat(error: &Error) -> bool {
+    ///     error.is_timeout() && !error.is_unknown()
+    /// }
+    ///
+    /// let timeout = || Error::new(ErrorKind::Timeout, "the deadline has passed");
+    /// assert!(may_repeat(&timeout()));
+    /// assert!(!may_repeat(&timeout().with_unknown_outcome()));
+    /// ```
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self(Box::new(Inner {
+            kind,
+            message: message.into(),
+            cause: None,
+            outcome: WriteOutcome::NotApplied,
+        }))
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn denied(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::PermissionDenied, message)
+    }
+
+    /// Returns the error for a request to a member whose state is wrong.
+    pub(crate) fn diverged() -> Self {
+        let text = "the state of this member differs from that of a majority: use another member \
+                    until this one has healed";
+        Self::new(ErrorKind::Unavailable, text)
+    }
+
+    pub(crate) fn closed() -> Self {
+        Self::new(ErrorKind::Closed, "the node is closed")
+    }
+
+    pub(crate) fn config(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Config, message)
+    }
+
+    pub(crate) fn corrupt(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Corrupt, message)
+    }
+
+    pub(crate) fn io(message: impl Into<String>, cause: std::io::Error) -> Self {
+        Self::new(ErrorKind::Io, message).because(cause)
+    }
+
+    pub(crate) fn full_disk(reason: &str) -> Self {
+        let cause = std::io::Error::new(std::io::ErrorKind::StorageFull, "free some space");
+        Self::new(ErrorKind::NoSpace, reason).because(cause)
+    }
+
+    pub(crate) fn compacted(asked: Revision, compacted: Revision) -> Self {
+        Self::new(
+            ErrorKind::Compacted(compacted),
+            format!("revision {asked} has been compacted (oldest readable revision: {compacted})"),
+        )
+    }
+
+    pub(crate) fn future_revision(asked: Revision, current: Revision) -> Self {
+        Self::new(
+            ErrorKind::FutureRevision(current),
+            format!("revision {asked} does not exist yet (current revision: {current})"),
+        )
+    }
+
+    /// Returns the error of every call on a node that has halted because of `cause`.
+    pub(crate) fn halted(cause: &Arc<Self>) -> Self {
+        Self::new(ErrorKind::Halted, "the node has halted").because(Arc::clone(cause))
+    }
+
+    /// Sets the underlying cause, and appends its text to the message.
+    pub(crate) fn because(
+        mut self,
+        cause: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> Self {
+        let cause: Arc<dyn std::error::Error + Send + Sync> = Arc::from(cause.into());
+        let mut next: Option<&(dyn std::error::Error + 'static)> = Some(&*cause);
+        while let Some(error) = next {
+            self.0.message.push_str(&format!(": {error}"));
+            next = error.source();
+        }
+        self.0.cause = Some(cause);
+        self
+    }
+
+    pub(crate) fn append(&mut self, text: std::fmt::Arguments<'_>) {
+        self.0.message.push_str(&text.to_string());
+    }
+
+    /// Sets the [outcome](Self::outcome) to [`WriteOutcome::Unknown`]: the write may be applied.
+    #[must_use]
+    pub fn with_unknown_outcome(mut self) -> Self {
+        self.0.outcome = WriteOutcome::Unknown;
+        self
+    }
+
+    /// Copies the error, for another caller that waits for the same result.
+    pub(crate) fn duplicate(&self) -> Self {
+        Self(self.0.clone())
+    }
+
+    /// Returns the kind of the error, for a `match`. The `is_*` methods test single kinds.
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// use quorate::{ErrorKind, Revision};
+    ///
+    /// match store.get("k").at(Revision::new(7)).wait() {
+    ///     Ok(response) => println!("{response:?}"),
+    ///     Err(error) => match error.kind() {
+    ///         ErrorKind::Compacted(oldest) => println!("oldest revision: {oldest}"),
+    ///         ErrorKind::Timeout | ErrorKind::Unavailable => println!("try again"),
+    ///         _ => return Err(error),
+    ///     },
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn kind(&self) -> ErrorKind {
+        self.0.kind
+    }
+
+    /// Returns whether the failed write may have been applied.
+    ///
+    /// The result is [`WriteOutcome::NotApplied`] for all calls that are not writes.
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store) {
+    /// use quorate::WriteOutcome;
+    ///
+    /// if let Err(error) = store.put("color", "green").wait() {
+    ///     match error.outcome() {
+    ///         WriteOutcome::NotApplied => println!("not written: {error}"),
+    ///         _ => println!("may have been written, read the key to find out: {error}"),
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    pub fn outcome(&self) -> WriteOutcome {
+        self.0.outcome
+    }
+
+    /// Returns whether the write may have been applied ([`WriteOutcome::Unknown`]).
+    pub fn is_unknown(&self) -> bool {
+        self.0.outcome == WriteOutcome::Unknown
+    }
+
+    /// Returns whether the error is temporary, so that the same work can succeed later.
+    ///
+    /// This covers [`is_timeout`](Self::is_timeout), [`is_unavailable`](Self::is_unavailable),
+    /// [`is_overloaded`](Self::is_overloaded), [`is_no_space`](Self::is_no_space) and
+    /// [`is_lost`](Self::is_lost). After a loss, acquire the guard again first. Before you repeat a
+    /// write, check [`is_unknown`](Self::is_unknown).
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// match store.put("last-seen", "now").await {
+    ///     Err(error) if error.is_transient() => println!("skipped: {error}"),
+    ///     result => drop(result?),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn is_transient(&self) -> bool {
+        use ErrorKind::{Lost, NoSpace, Overloaded, Timeout, Unavailable};
+
+        matches!(self.0.kind, Lost | NoSpace | Overloaded | Timeout | Unavailable)
+    }
+
+    /// Returns whether an argument is invalid: the same call always fails.
+    pub fn is_invalid(&self) -> bool {
+        matches!(self.0.kind, ErrorKind::Invalid | ErrorKind::TooLarge)
+    }
+
+    /// Returns whether a value exceeds a configured limit.
+    pub fn is_too_large(&self) -> bool {
+        self.0.kind == ErrorKind::TooLarge
+    }
+
+    /// Returns whether a setting of [`Config`](crate::Config) is invalid or contradicts another.
+    pub fn is_config(&self) -> bool {
+        self.0.kind == ErrorKind::Config
+    }
+
+    /// Returns whether the requested revision has been compacted.
+    pub fn is_compacted(&self) -> bool {
+        matches!(self.0.kind, ErrorKind::Compacted(_))
+    }
+
+    /// Returns the oldest readable revision, if the requested one has been compacted.
+    pub fn compacted_revision(&self) -> Option<Revision> {
+        match self.0.kind {
+            ErrorKind::Compacted(revision) => Some(revision),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the requested revision does not exist yet, or has not reached this member.
+    pub fn is_future_revision(&self) -> bool {
+        matches!(self.0.kind, ErrorKind::FutureRevision(_))
+    }
+
+    /// Returns whether the lease does not exist, or not in this [scope](crate::Store::scoped).
+    pub fn is_lease_not_found(&self) -> bool {
+        self.0.kind == ErrorKind::LeaseNotFound
+    }
+
+    /// Returns whether a lease with the requested id already exists.
+    pub fn is_lease_exists(&self) -> bool {
+        self.0.kind == ErrorKind::LeaseExists
+    }
+
+    /// Returns whether the key of a put that keeps its old value or lease does not exist.
+    pub fn is_key_not_found(&self) -> bool {
+        self.0.kind == ErrorKind::KeyNotFound
+    }
+
+    /// Returns whether a transaction writes the same key twice.
+    pub fn is_duplicate_key(&self) -> bool {
+        self.0.kind == ErrorKind::DuplicateKey
+    }
+
+    /// Returns whether every attempt of a [`transact`](crate::Store::transact) call conflicted with
+    /// other writes.
+    pub fn is_conflict(&self) -> bool {
+        self.0.kind == ErrorKind::Conflict
+    }
+
+    /// Returns whether a [lock](crate::lock::LockGuard), a
+    /// [leadership](crate::election::Leadership) or the session that holds it has been lost. The
+    /// call changed nothing.
+    pub fn is_lost(&self) -> bool {
+        self.0.kind == ErrorKind::Lost
+    }
+
+    /// Returns whether a write failed because the data has reached the
+    /// [quota](crate::Config::quota_bytes) or because disks are full.
+    ///
+    /// At the quota, reads, deletions and compactions still work. A deletion frees space at once.
+    /// With [`retain_all`](crate::Config::retain_all), the history counts too, and deleted data
+    /// frees space after it has been compacted.
+    ///
+    /// Writes also fail if the disk of this member is full, which
+    /// [`DiskStatus::is_full`](crate::DiskStatus::is_full) shows, or if no majority of the members
+    /// has room on its disk. On a node, such an error has an [`io_error`](Self::io_error).
+    /// Deletions, compactions and locks still work, unless other files have taken the last space.
+    pub fn is_no_space(&self) -> bool {
+        self.0.kind == ErrorKind::NoSpace
+    }
+
+    /// Returns whether the request is outside the [`Access`](crate::Access) of the handle or the
+    /// client. The call changed nothing.
+    pub fn is_permission_denied(&self) -> bool {
+        self.0.kind == ErrorKind::PermissionDenied
+    }
+
+    /// Returns whether the members [refuse](crate::client::ConnectionState::Refused) this client.
+    ///
+    /// Calls work again when the cause in the text is gone. If the cluster was restored from a
+    /// backup, only a new client can use it.
+    pub fn is_refused(&self) -> bool {
+        self.0.kind == ErrorKind::Refused
+    }
+
+    /// Returns whether a bounded queue is full. The call changed nothing: retry after a pause.
+    pub fn is_overloaded(&self) -> bool {
+        self.0.kind == ErrorKind::Overloaded
+    }
+
+    /// Returns whether the deadline passed before the call completed.
+    pub fn is_timeout(&self) -> bool {
+        self.0.kind == ErrorKind::Timeout
+    }
+
+    /// Returns whether no leader is known, or the leader has changed. A later retry may succeed.
+    pub fn is_unavailable(&self) -> bool {
+        self.0.kind == ErrorKind::Unavailable
+    }
+
+    /// Returns whether no member has the id that the caller has passed.
+    pub fn is_member_not_found(&self) -> bool {
+        self.0.kind == ErrorKind::MemberNotFound
+    }
+
+    /// Returns whether another member has the name or the address that the caller has passed.
+    pub fn is_member_exists(&self) -> bool {
+        self.0.kind == ErrorKind::MemberExists
+    }
+
+    /// Returns whether a change of the members was refused because the voters that respond would
+    /// have no quorum after it. The text names the missing members.
+    pub fn is_no_quorum(&self) -> bool {
+        self.0.kind == ErrorKind::NoQuorum
+    }
+
+    /// Returns whether the node has halted because its member was removed from the cluster.
+    ///
+    /// Delete its data directory. With an empty one, the replica joins as a new member.
+    pub fn is_removed(&self) -> bool {
+        self.root_kind() == ErrorKind::Removed
+    }
+
+    /// Returns whether [`Node::found`](crate::Node::found) has met the data of a cluster.
+    pub fn is_cluster_exists(&self) -> bool {
+        self.0.kind == ErrorKind::ClusterExists
+    }
+
+    /// Returns whether the data directory is an old copy, and the member cannot heal by itself.
+    ///
+    /// The member is the only voter in its own data, or has healed within the last hour. Find out
+    /// why the directory went back in time. Then move it away, and open the node again.
+    pub fn is_data_lost(&self) -> bool {
+        self.root_kind() == ErrorKind::DataLost
+    }
+
+    /// Returns whether a full disk or a lack of file descriptors is among the causes.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.io_error().is_some_and(crate::base::vfs::disk::is_exhausted)
+            || self.inner_error().is_some_and(Self::is_exhausted)
+    }
+
+    /// Returns whether a full disk is among the causes.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.find_cause().is_some_and(crate::base::vfs::disk::is_full)
+    }
+
+    /// Returns the first of the causes that has this type.
+    pub(crate) fn find_cause<T: std::error::Error + 'static>(&self) -> Option<&T> {
+        self.0.cause.as_deref()?.downcast_ref().or_else(|| self.inner_error()?.find_cause())
+    }
+
+    /// Returns the cause, if it is an error of this library.
+    fn inner_error(&self) -> Option<&Self> {
+        self.0.cause.as_deref()?.downcast_ref()
+    }
+
+    /// Returns the kind of the error that has halted the node, or else the kind of this error.
+    fn root_kind(&self) -> ErrorKind {
+        let cause = self.0.cause.as_deref().and_then(|cause| cause.downcast_ref::<Arc<Self>>());
+        cause.filter(|_| self.is_halted()).map_or(self.0.kind, |cause| cause.kind())
+    }
+
+    /// Returns whether the node is closed, or the client is disconnected.
+    pub fn is_closed(&self) -> bool {
+        self.0.kind == ErrorKind::Closed
+    }
+
+    /// Returns whether the node stopped itself after a disk error or an internal error.
+    ///
+    /// The text contains the cause. Close the node and open it again: this verifies the directory.
+    /// That does not help if [`is_removed`](Self::is_removed) or
+    /// [`is_data_lost`](Self::is_data_lost) is true as well.
+    pub fn is_halted(&self) -> bool {
+        self.0.kind == ErrorKind::Halted
+    }
+
+    /// Returns whether another process, or another node of this process, has the directory open.
+    pub fn is_locked(&self) -> bool {
+        self.0.kind == ErrorKind::Locked
+    }
+
+    /// Returns whether the directory belongs to another cluster or another member.
+    pub fn is_foreign(&self) -> bool {
+        self.0.kind == ErrorKind::Foreign
+    }
+
+    /// Returns whether this release does not support the [format](crate::Format) of a file, of the
+    /// cluster or of a client.
+    ///
+    /// The text names the format and the supported ones. If a running node has learned of the
+    /// format, [`is_halted`](Self::is_halted) is true as well.
+    pub fn is_unsupported_format(&self) -> bool {
+        self.root_kind() == ErrorKind::UnsupportedFormat
+    }
+
+    /// Returns whether stored data is damaged.
+    ///
+    /// This includes an applied write whose response needs a damaged value. Such an error also
+    /// [has an unknown outcome](Self::is_unknown).
+    pub fn is_corrupt(&self) -> bool {
+        self.0.kind == ErrorKind::Corrupt
+            || (self.is_unavailable() && self.inner_error().is_some_and(Self::is_corrupt))
+    }
+
+    /// Returns whether a stored value cannot be decoded as the requested type.
+    ///
+    /// The text names the key, or the item of a queue. Reads of typed values (feature
+    /// `serde`) and methods such as [`value_str`](crate::KeyValue::value_str) return this error.
+    pub fn is_undecodable(&self) -> bool {
+        self.0.kind == ErrorKind::Undecodable
+    }
+
+    /// Returns whether the operating system reported an error, such as a full disk.
+    pub fn is_io(&self) -> bool {
+        self.0.kind == ErrorKind::Io
+    }
+
+    /// Returns the error of the operating system that caused this one, if there is one.
+    pub fn io_error(&self) -> Option<&std::io::Error> {
+        let cause = self.0.cause.as_deref()?;
+        cause.downcast_ref().or_else(|| cause.downcast_ref::<Arc<Self>>()?.io_error())
+    }
+
+    /// Returns the error of the codec that failed to encode or decode a value, if there is one.
+    pub fn codec_error(&self) -> Option<&(dyn std::error::Error + Send + Sync + 'static)> {
+        let from_codec = matches!(self.0.kind, ErrorKind::Undecodable | ErrorKind::Invalid);
+        self.0.cause.as_deref().filter(|_| from_codec)
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.message)
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Error")
+            .field("kind", &self.0.kind)
+            .field("message", &self.0.message)
+            .field("outcome", &self.0.outcome)
+            .finish()
+    }
+}
+
+/// `source` returns `None`, because the text already contains every cause.
+impl std::error::Error for Error {}
+
+/// A client receives the kind, the text and the outcome of an error, but not its cause.
+impl Encode for Error {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.0.kind.encode_to(out);
+        self.0.message.encode_to(out);
+        self.is_unknown().encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let (kind, (message, is_unknown)): (_, (String, _)) = Encode::decode_from(reader, what)?;
+        let error = Self::new(kind, message);
+        Ok(if is_unknown { error.with_unknown_outcome() } else { error })
+    }
+}
+
+impl_encode!(enum ErrorKind {
+    1: Invalid, 2: TooLarge, 3: Config, 4: Compacted(revision), 5: FutureRevision(revision),
+    6: LeaseNotFound, 7: LeaseExists, 8: KeyNotFound, 9: DuplicateKey, 10: Conflict, 11: Lost,
+    12: PermissionDenied, 13: NoSpace, 14: Overloaded, 15: Timeout, 16: Unavailable,
+    17: MemberNotFound, 18: MemberExists, 19: ClusterExists, 20: NoQuorum, 21: Removed,
+    22: DataLost, 23: Closed, 24: Halted, 25: Locked, 26: Foreign, 27: UnsupportedFormat,
+    28: Corrupt, 29: Undecodable, 30: Io, 31: Refused,
+});

@@ -1,0 +1,57 @@
+//! How the events that a watcher has read form its batches.
+
+use std::num::NonZeroUsize;
+
+use super::CursorOutput;
+use crate::base::ids::Revision;
+use crate::mvcc::Event;
+
+/// Takes the next batch out of the buffer: all completely read revisions, or a fragment.
+///
+/// `next` is the first revision that is not read completely.
+pub(super) fn take_batch(
+    buffer: &mut Vec<Event>,
+    next: Revision,
+    fragment_bytes: Option<NonZeroUsize>,
+) -> Option<CursorOutput> {
+    let revision_at = |index: usize| buffer.get(index).map(Event::revision);
+    // The number of events whose revisions have been read completely.
+    let whole = buffer.partition_point(|event| event.revision() < next);
+    let mut upto = previous_revision(next);
+    let mut len = whole;
+    let mut fragment = false;
+    if let Some(bytes) = fragment_bytes {
+        let fitting = count_fitting(buffer, bytes.get());
+        if let Some(cut) = revision_at(fitting) {
+            // Leave the revision that does not fit for the next batch. If it is the first one
+            // in the buffer, split it.
+            let begin = buffer.partition_point(|event| event.revision() < cut);
+            (len, upto, fragment) = match begin {
+                0 => (fitting, previous_revision(cut), true),
+                begin => (begin, previous_revision(cut), false),
+            };
+        }
+    }
+    if len == 0 {
+        return None;
+    }
+    // A batch that is only a part of the buffer must not keep the larger allocation.
+    let all = len == buffer.len();
+    let events = if all { std::mem::take(buffer) } else { buffer.drain(..len).collect() };
+    Some(CursorOutput::Events { events, upto, fragment })
+}
+
+/// Returns how many buffered events fit into `bytes`, but at least one.
+pub(super) fn count_fitting(buffer: &[Event], bytes: usize) -> usize {
+    let mut total = 0;
+    let fits = |event: &&Event| {
+        total += event.bytes();
+        total <= bytes
+    };
+    buffer.iter().take_while(fits).count().max(1)
+}
+
+/// Returns the revision before this one, or 0: a caller can watch from revision 0.
+pub(super) fn previous_revision(revision: Revision) -> Revision {
+    Revision::new(revision.get().saturating_sub(1))
+}

@@ -1,0 +1,94 @@
+//! Events whose values are not in memory. Their watcher waits until the node has read them.
+//!
+//! The watcher does not advance meanwhile, so garbage collection keeps its history as usual.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+
+use super::group::WatcherSlot;
+use super::{ChangesQuery, WatchHub};
+use crate::base::ids::Revision;
+use crate::error::{Error, Result};
+use crate::mvcc::{ChangesPage, Event, KeyValue, KeyValues, MissingValues, Position};
+
+/// Asks the node for values, and returns the future of its response.
+pub type ValueLoader = Box<dyn Fn(MissingValues) -> LoadingValues + Send + Sync>;
+
+type LoadingValues = Pin<Box<dyn Future<Output = Result<Vec<KeyValue>>> + Send>>;
+
+/// The pages that wait for their values, by the ID of their watcher.
+///
+/// They are not part of the watchers, because few of these ever have one.
+pub(super) type LoadingPages = BTreeMap<u64, LoadingPage>;
+
+pub(super) struct LoadingPage {
+    from: Position,
+    page: ChangesPage,
+    values: LoadingValues,
+}
+
+/// The reason why a watcher has no page.
+pub(super) enum NoPage {
+    /// The watcher is notified when the values have been read.
+    Loading,
+    /// The read must be repeated.
+    Again,
+    Compacted(Revision),
+    Failed(Error),
+}
+
+impl WatchHub {
+    /// Reads the next changes of a watcher, with all values.
+    ///
+    /// `is_loading` is whether the last call has returned [`NoPage::Loading`].
+    pub(super) fn read_page(
+        &self,
+        slot: &Arc<WatcherSlot>,
+        query: &ChangesQuery<'_>,
+        is_loading: bool,
+        consumer: Option<&Waker>,
+    ) -> Result<ChangesPage, NoPage> {
+        let loading = is_loading.then(|| self.loading.lock().remove(&slot.id)).flatten();
+        let mut loading = match loading.filter(|loading| loading.from == query.from) {
+            Some(loading) => loading,
+            None => {
+                let mut page = self.reader.changes(query).map_err(NoPage::Compacted)?;
+                let Some(missing) = self.fill_cached(&mut page.events)? else { return Ok(page) };
+                let load = self.loader.get().expect("a handle has started the watcher");
+                LoadingPage { from: query.from, page, values: load(missing) }
+            }
+        };
+        consumer.into_iter().for_each(|waker| slot.set_waker(waker));
+        let waker = Waker::from(Arc::clone(slot));
+        match loading.values.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(Ok(whole)) => {
+                loading.page.events.replace_stubs(whole);
+                Ok(loading.page)
+            }
+            Poll::Ready(Err(error)) if error.is_timeout() => Err(NoPage::Again),
+            Poll::Ready(Err(error)) => Err(NoPage::Failed(error)),
+            Poll::Pending => {
+                self.loading.lock().insert(slot.id, loading);
+                Err(NoPage::Loading)
+            }
+        }
+    }
+
+    fn fill_cached(&self, events: &mut Vec<Event>) -> Result<Option<MissingValues>, NoPage> {
+        if !self.reader.may_have_stubs() {
+            return Ok(None);
+        }
+        // A previous value belongs to the revision before its event.
+        let oldest = |event: &Event| event.revision().get() - u64::from(event.prev().is_some());
+        let oldest = Revision::new(events.iter().map(oldest).min().unwrap_or(0));
+        self.reader.fill_cached(oldest, events).map_err(|_| NoPage::Again)
+    }
+}
+
+impl Wake for WatcherSlot {
+    fn wake(self: Arc<Self>) {
+        self.notify_and_wake();
+    }
+}

@@ -1,0 +1,290 @@
+//! The interface between handles, such as [`Store`](crate::Store), and what serves them.
+//!
+//! A [`Backend`] accepts requests, which are plain data (`request.rs`). A node is one, and so is a
+//! client that is connected to a cluster (`client/`). The crate `quorate-sim` runs both without
+//! threads. The same handles therefore work in all of them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Request, Response, quota};
+use crate::base::codec::impl_encode;
+use crate::base::format::{Format, FormatRange};
+use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
+use crate::base::sync::oneshot;
+use crate::base::time::Instant;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::MvccReader;
+use crate::mvcc::watch::WatchSource;
+use crate::requests::LeaseReleases;
+use crate::state_machine::Command;
+
+/// What serves the requests of handles: a node, or a client.
+pub trait Backend: Scheduler {
+    /// Submits a request without blocking. If this fails, the request was not accepted.
+    fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()>;
+
+    /// Returns the data that callers read on their own threads. `None` on a client.
+    fn local(&self) -> Option<&dyn LocalData>;
+
+    fn watches(&self) -> &dyn WatchSource;
+
+    /// Returns where callers report the keys that the backend must delete for them.
+    fn lease_releases(&self) -> &LeaseReleases;
+
+    fn info(&self) -> BackendInfo;
+
+    fn limits(&self) -> Limits;
+
+    /// Fails after the backend has shut down, with the error for all further requests.
+    fn check_open(&self) -> Result<()>;
+
+    /// Fails if the backend serves no reads. For a node, see [`LocalData::reader`].
+    fn check_readable(&self) -> Result<()> {
+        self.local().map_or_else(|| self.check_open(), |local| local.reader().map(drop))
+    }
+
+    /// Fails if a command exceeds the quota. A client leaves this check to its member.
+    fn check_quota(&self, command: &Command) -> Result<()> {
+        self.local().map_or(Ok(()), |local| quota::check(&self.limits(), local.reader()?, command))
+    }
+
+    /// Returns whether a handle may close the backend with [`Request::EndSessions`].
+    fn can_disconnect(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the backend learns of new writes.
+    fn connection_state(&self) -> ConnectionState {
+        ConnectionState::Connected
+    }
+}
+
+/// Whether a handle is in contact with its cluster: see
+/// [`Store::connection_state`](crate::Store::connection_state).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConnectionState {
+    /// The node, or the member that serves the client, learns of new writes.
+    Connected,
+    /// The node waits for a leader or for its disk, or the client for a member with a quorum.
+    Reconnecting {
+        /// When the contact ended.
+        since: std::time::Instant,
+        /// Why the last attempts have failed.
+        reason: String,
+    },
+    /// Most members have refused the client for several election timeouts, and none accepts it.
+    ///
+    /// Its name or its certificate is no longer allowed, its format is unsupported, or the cluster
+    /// was replaced. All calls and watchers fail with [`is_refused`](Error::is_refused). The client
+    /// keeps trying, and is connected again when the cause is gone.
+    Refused {
+        /// When the contact ended.
+        since: std::time::Instant,
+        /// The last refusal.
+        reason: String,
+    },
+}
+
+/// The clock of a backend, and the work that a caller's thread can do for it.
+pub trait Scheduler: Send + Sync + 'static {
+    /// Returns the current time of the backend's clock.
+    fn now(&self) -> Instant;
+
+    /// Converts a time of the backend's clock to a time of the system's clock.
+    fn system_time(&self, at: Instant) -> std::time::Instant;
+
+    /// Blocks the calling thread until `is_woken` returns true or the `deadline` is reached.
+    ///
+    /// Returns false on a timeout. The code that makes `is_woken` true must also unpark the thread.
+    fn park(&self, is_woken: &dyn Fn() -> bool, deadline: Option<Instant>) -> bool;
+
+    /// Runs `task` later on a thread of the backend. The task may submit requests.
+    ///
+    /// Code that runs while a response is delivered must not submit requests itself, and uses this
+    /// instead. After the backend has shut down, `task` is dropped without being run.
+    fn defer(&self, task: Box<dyn FnOnce() + Send>);
+
+    /// Returns whether several callers are active, so that batching their requests is worthwhile.
+    fn is_busy(&self) -> bool {
+        false
+    }
+
+    /// Processes the submitted requests, unless another thread already does.
+    fn process_submitted(&self) {}
+
+    /// Writes the log on the calling thread until `is_done` returns true or no write is queued.
+    ///
+    /// Callers that would block anyway use this, because it saves waking another thread.
+    fn run_log_io(&self, _is_done: &mut dyn FnMut() -> bool) {}
+}
+
+/// The published state of a member, which any thread can read.
+pub trait LocalData {
+    /// Returns a reader of the newest published revision.
+    ///
+    /// Fails after the node has shut down, unless a disk failure has halted it. The state is still
+    /// intact then. It also fails while the state differs from that of a majority.
+    fn reader(&self) -> Result<&MvccReader>;
+
+    /// Returns a reader for a request that has its response, also if the node has closed since.
+    fn response_reader(&self) -> Result<&MvccReader> {
+        self.reader()
+    }
+
+    /// Returns whether this node is the leader and the only voter.
+    ///
+    /// In that case, no other member can have acknowledged a write. The published state is
+    /// therefore the newest one, and a linearizable read needs no quorum round.
+    fn leads_alone(&self) -> bool;
+
+    /// Returns whether the published state contains all writes acknowledged more than `age` ago.
+    ///
+    /// This includes writes that other members acknowledged, because a quorum has confirmed how
+    /// recent the state is. `age` is measured with this node's clock.
+    fn is_current_within(&self, age: Duration) -> bool;
+
+    /// Returns the name of a member, as far as this member knows.
+    fn member_name(&self, member: NodeId) -> Option<String>;
+
+    /// Returns the name of the client for each of these leases that a client has granted.
+    fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String>;
+}
+
+/// The sender of a response. If it is dropped unused, the call fails with `is_closed`.
+#[derive(Debug)]
+pub struct ResponseSender {
+    sender: oneshot::Sender<Result<Response>>,
+    /// The span of the caller of a [timed](Request::is_timed) request, if it has one.
+    pub span: Option<Box<tracing::Span>>,
+    /// When the backend has accepted a timed request. For others, this is in the far future.
+    pub started_at: Instant,
+}
+
+impl ResponseSender {
+    /// Sends the response, unless the caller has dropped its call.
+    pub fn send(self, response: Result<Response>) {
+        drop(self.sender.send(response));
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+}
+
+/// A request on its way to a backend. It gets exactly one response.
+#[derive(Debug)]
+pub struct Submission {
+    pub request: Request,
+    /// After this time, a request that waits for other members fails.
+    pub timeout: Duration,
+    /// See [`Store::with_share`](crate::Store::with_share).
+    pub share: Option<Bytes>,
+    pub response: ResponseSender,
+}
+
+impl Submission {
+    /// Returns a submission, and the receiver of its response.
+    pub fn new(request: Request, timeout: Duration) -> (Self, oneshot::Receiver<Result<Response>>) {
+        let (sender, receiver) = oneshot::channel();
+        let span = request.is_timed().then(tracing::Span::current).filter(|span| !span.is_none());
+        let span = span.map(Box::new);
+        let started_at = Instant::from_nanos(u64::MAX);
+        let response = ResponseSender { sender, span, started_at };
+        (Self { request, timeout, share: None, response }, receiver)
+    }
+
+    /// Starts the time of the request, if it is timed.
+    pub fn start(&mut self, now: Instant) {
+        if self.request.is_timed() {
+            self.response.started_at = now;
+        }
+    }
+}
+
+/// What the calling thread does after submitting a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SubmitMode {
+    /// The caller only runs the event loop. The node's own threads write the log.
+    Async,
+    /// The caller calls [`Scheduler::process_submitted`] soon. Until then, other callers can add
+    /// requests to the same batch.
+    Batched,
+    /// The caller runs the event loop, and then writes the log itself ([`Scheduler::run_log_io`]).
+    /// This saves waking the log thread.
+    Blocking,
+    /// The caller does nothing. A thread of the backend runs the event loop.
+    Deferred,
+}
+
+/// The member that serves a handle, and how far the handle has seen the store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BackendInfo {
+    /// On a node the format of the cluster, and on a client that of its link.
+    pub format: Format,
+    pub cluster: ClusterId,
+    pub member: NodeId,
+    pub term: Term,
+    /// No later read sees an older revision. It includes all acknowledged writes of the backend.
+    pub revision: Revision,
+    /// The random id of a client, or `None` on a node.
+    pub client: Option<u64>,
+}
+
+/// The settings of a member that concern its callers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    pub max_request_bytes: usize,
+    pub max_txn_ops: usize,
+    /// Writes that add data are rejected once the live data has this size, in bytes.
+    pub quota_bytes: u64,
+    /// Whether the history counts as live data ([`Config::retain_all`](crate::Config::retain_all)).
+    pub quota_includes_history: bool,
+    pub max_pending_requests: usize,
+    pub max_pending_bytes: usize,
+    pub request_timeout: Duration,
+    pub election_timeout: Duration,
+    /// The shortest TTL of a lease.
+    pub min_ttl: Duration,
+    /// The shortest TTL of a lease that is granted for a session.
+    pub min_session_ttl: Duration,
+    pub slow_call_threshold: Duration,
+    /// The formats that the program of the member supports.
+    pub formats: FormatRange,
+}
+
+impl_encode!(struct Limits {
+    max_request_bytes, max_txn_ops, request_timeout, election_timeout, min_ttl, min_session_ttl,
+    slow_call_threshold;
+    skip quota_bytes, quota_includes_history, max_pending_requests, max_pending_bytes, formats
+});
+
+/// Returns why a backend has shut down, for a call that has ended without a response.
+pub fn shutdown_error(backend: &dyn Backend) -> Error {
+    backend.check_open().err().unwrap_or_else(Error::closed)
+}
+
+/// The size of the largest response to a client, unless a single value needs more.
+pub const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+/// Fails if a response is too large for a client of a member with this limit for requests.
+pub fn check_response_size(bytes: usize, max_request_bytes: usize) -> Result<()> {
+    let limit = MAX_RESPONSE_BYTES.max(2 * max_request_bytes);
+    if bytes <= limit {
+        return Ok(());
+    }
+    let text = format!(
+        "the response is too large for a client: {bytes} bytes (limit {limit}): set a limit, or \
+         read the range in chunks"
+    );
+    Err(Error::new(ErrorKind::TooLarge, text))
+}
+
+/// Reports an unknown outcome, because the kind of `cause` would imply that nothing was written.
+pub fn response_lost(cause: Error) -> Error {
+    let text = "the write was applied, but its response cannot be sent";
+    Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
+}

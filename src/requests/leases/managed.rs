@@ -1,0 +1,423 @@
+//! The holder's view of a lease: a deadline until which the holder may rely on it.
+//!
+//! The state machine decides when a lease expires, by a replicated clock. A holder cannot ask the
+//! state machine before each step. Instead, the holder has a deadline by its own clock, which
+//! always passes before the cluster expires the lease, even if messages are slow or lost. The
+//! deadline counts from *before* the request is sent, but the TTL of the lease counts from when a
+//! leader accepts the request. In addition, the deadline is a little earlier than the TTL allows
+//! ([`margin`]), because two clocks never run at exactly the same rate.
+//!
+//! Invariants of a [`ManagedLease`], which is a lease that its node renews in the background:
+//! - Its deadline never moves back while the lease is held. An ended lease stays ended: after one
+//!   thread has seen its end, no other thread sees it as held. If the lease ends early, its
+//!   deadline becomes the time of its end, so that no caller relies on it afterwards.
+//! - The code that ends the lease wakes all tasks that wait for its end, with no lock held.
+//!
+//! The agent decides when to renew a lease, with its own timers
+//! (`requests/leases/renewals.rs`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+
+use crate::base::codec::impl_encode;
+use crate::base::ids::{Index, LeaseId, Revision};
+use crate::base::sync::Mutex;
+use crate::base::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use crate::base::time::Instant;
+use crate::base::waker_set::WakerSet;
+use crate::error::{Error, ErrorKind, Result};
+use crate::state_machine::{Command, CommandResponse, LeaseKeys};
+
+#[cfg(test)]
+mod tests;
+
+/// Returns how long before the end of the TTL a holder stops relying on its lease.
+///
+/// A thousandth of the TTL is more than the clocks of two machines drift apart in that time. The
+/// additional millisecond is the resolution of the lease clock.
+pub fn margin(ttl: Duration) -> Duration {
+    ttl / 1000 + Duration::from_millis(1)
+}
+
+/// Returns the holder's deadline for a lease that was requested or renewed at `requested_at`.
+pub fn deadline(requested_at: Instant, ttl: Duration) -> Instant {
+    requested_at.after(ttl.saturating_sub(margin(ttl)))
+}
+
+/// A request to manage a lease, which means to renew it in the background.
+#[derive(Debug, Default)]
+pub struct LeaseOpening {
+    /// The encoded command that grants a new lease, or that renews only the lease `adopted`.
+    pub payload: BytesMut,
+    pub adopted: Option<LeaseId>,
+    /// The scope of a new lease, and whether it is tied to this process.
+    pub scope: Bytes,
+    pub is_tied: bool,
+}
+
+/// The result of a [`LeaseOpening`].
+#[derive(Debug)]
+pub enum LeaseOpened {
+    Managed(UnclaimedLease),
+    /// The grant or the renewal failed with this response.
+    Failed(CommandResponse),
+}
+
+/// The state of a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseInfo {
+    pub granted_ttl: Duration,
+    /// The remaining TTL. If it is 0, the lease is about to expire.
+    pub remaining_ttl: Duration,
+}
+
+impl_encode!(struct LeaseInfo { granted_ttl, remaining_ttl });
+
+/// A lease and its keys at one revision.
+#[derive(Debug)]
+pub struct LeaseState {
+    pub revision: Revision,
+    /// `None` if the lease does not exist or belongs to another scope.
+    pub info: Option<LeaseInfo>,
+    pub keys: LeaseKeys,
+}
+
+/// The identity of a managed lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ManagedLeaseId {
+    pub lease: LeaseId,
+    /// The log index of the grant. It is part of the identity, because the ID of an expired lease
+    /// may be granted again.
+    pub grant_index: Index,
+    /// A number that is unique on the node. It distinguishes the holders of the same lease.
+    pub number: u64,
+}
+
+impl ManagedLeaseId {
+    /// Returns a command that revokes this lease, but no later lease with the same ID.
+    pub fn revocation(&self) -> Command {
+        Command::Revoke { lease: self.lease, granted_at: self.grant_index, scope: Bytes::new() }
+    }
+}
+
+/// A lease that its node renews in the background. The node and the holders share it.
+#[derive(Debug)]
+pub struct ManagedLease {
+    id: ManagedLeaseId,
+    /// The prefix of all keys that can be attached to the lease.
+    scope: Bytes,
+    ttl: Duration,
+    /// Whether the lease is tied to its process, and so can end before the deadline.
+    pub is_tied: bool,
+    /// The deadline in nanoseconds. The bit [`ENDED`] is set when the lease ends. Only then can the
+    /// deadline move back.
+    deadline: AtomicU64,
+    /// The time in nanoseconds from which the holder counts as stalled.
+    stalled_at: AtomicU64,
+    /// The tasks that wait for the end of the lease.
+    pub wakers: Arc<WakerSet>,
+    pub releases: Arc<LeaseReleases>,
+}
+
+/// The reports of callers to their node: released leases, and keys to delete.
+///
+/// A released lease may be reported twice.
+#[derive(Debug, Default)]
+pub struct LeaseReleases {
+    /// Whether the node is closing, and has ended all managed leases.
+    is_closed: AtomicBool,
+    /// Whether `releases` has entries. Can be read without locking `releases`.
+    has_releases: AtomicBool,
+    releases: Mutex<Vec<LeaseRelease>>,
+    /// Whether `deletions` has entries. Can be read without locking `deletions`.
+    has_deletions: AtomicBool,
+    /// The reported deletions by their encoded commands, so that each deletion is stored once. If a
+    /// holder creates the same key several times, each creation has its own deletion.
+    deletions: Mutex<BTreeMap<Bytes, PendingDeletion>>,
+    /// The number of unfinished deletions, including those that `take_deletions` has returned.
+    pending_count: AtomicUsize,
+    /// The encoded size of all unfinished deletions.
+    pending_bytes: AtomicUsize,
+    /// The last result of [`unique_number`](Self::unique_number).
+    last_number: AtomicU64,
+}
+
+/// The maximum number of pending deletions. At the limit, calls that could add another one fail.
+pub const MAX_PENDING_DELETIONS: usize = 1 << 16;
+
+/// The maximum encoded size of pending deletions, in bytes.
+///
+/// Keys of the usual length never reach this limit. With the longest keys that a request can hold,
+/// [`MAX_PENDING_DELETIONS`] alone would allow 60 GB.
+pub const MAX_PENDING_DELETION_BYTES: usize = 64 << 20;
+
+/// A deletion that a holder could not complete and that its node executes instead.
+///
+/// It deletes a key that is attached to a lease and has no holder any more.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingDeletion {
+    /// Deletes the key only if it is still the one that the holder created. Applying the command
+    /// again is therefore harmless, even after another client has created the key again.
+    pub command: Command,
+    /// Whether the key is known to exist. Otherwise a write that is still in progress may create
+    /// it, and the deletion must not be applied before that write.
+    pub key_exists: bool,
+}
+
+/// A report that a holder has released a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseRelease {
+    pub id: ManagedLeaseId,
+    /// Whether the node must revoke the lease, because the holder has not requested that itself.
+    pub revoke: bool,
+}
+
+/// Returns the error for sessions of a node that is closing.
+pub fn closing_error() -> Error {
+    Error::new(ErrorKind::Closed, "the node is closing")
+}
+
+impl LeaseReleases {
+    /// Records that the node is closing. It manages no leases from now on.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::SeqCst)
+    }
+
+    /// Returns a number of at least `least` that it has not returned before, for unique names.
+    pub fn unique_number(&self, least: u64) -> u64 {
+        let next = |last: u64| last.saturating_add(1).max(least);
+        let update = |last| Some(next(last));
+        let last = self.last_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
+        next(last.unwrap_or_else(|last| last))
+    }
+
+    fn push(&self, release: LeaseRelease) {
+        self.releases.lock().push(release);
+        self.has_releases.store(true, Ordering::SeqCst);
+    }
+
+    /// Takes the releases that were reported since the last call.
+    pub fn take_releases(&self) -> Vec<LeaseRelease> {
+        if !self.has_releases.load(Ordering::SeqCst) {
+            return Vec::new();
+        }
+        let mut releases = self.releases.lock();
+        self.has_releases.store(false, Ordering::SeqCst);
+        std::mem::take(&mut *releases)
+    }
+
+    /// Makes the node delete a key, at its next tick or later.
+    pub fn delete_later(&self, pending: PendingDeletion) {
+        let encoded = pending.command.encode().freeze();
+        let bytes = encoded.len();
+        let mut deletions = self.deletions.lock();
+        if deletions.insert(encoded, pending).is_none() {
+            self.pending_count.fetch_add(1, Ordering::SeqCst);
+            self.pending_bytes.fetch_add(bytes, Ordering::SeqCst);
+        }
+        drop(deletions);
+        self.has_deletions.store(true, Ordering::SeqCst);
+    }
+
+    /// Fails if too many deletions are pending on the node.
+    ///
+    /// Call this before creating a key that may have to be deleted later.
+    pub fn check_pending_deletions(&self) -> Result<()> {
+        let count = self.pending_count.load(Ordering::SeqCst);
+        let bytes = self.pending_bytes.load(Ordering::SeqCst);
+        let text = if count >= MAX_PENDING_DELETIONS {
+            format!("too many pending key deletions: {count} (limit {MAX_PENDING_DELETIONS})")
+        } else if bytes >= MAX_PENDING_DELETION_BYTES {
+            format!(
+                "pending key deletions too large: {bytes} bytes \
+                 (limit {MAX_PENDING_DELETION_BYTES})"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(ErrorKind::Overloaded, text))
+    }
+
+    /// Takes the deletions that were reported since the last call.
+    pub fn take_deletions(&self) -> Vec<PendingDeletion> {
+        if !self.has_deletions.load(Ordering::SeqCst) {
+            return Vec::new();
+        }
+        let mut deletions = self.deletions.lock();
+        self.has_deletions.store(false, Ordering::SeqCst);
+        std::mem::take(&mut *deletions).into_values().collect()
+    }
+
+    /// Records that a deletion from `take_deletions` is done or was a duplicate.
+    ///
+    /// `bytes` is the size of the encoded deletion.
+    pub fn finish_deletion(&self, bytes: usize) {
+        let pending_count = self.pending_count.fetch_sub(1, Ordering::SeqCst);
+        let pending_bytes = self.pending_bytes.fetch_sub(bytes, Ordering::SeqCst);
+        assert!(pending_count > 0 && pending_bytes >= bytes, "a deletion is finished only once");
+    }
+
+    /// Returns the number of releases that the node has not processed, and of unfinished deletions.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn sizes(&self) -> (usize, usize) {
+        (self.releases.lock().len(), self.pending_count.load(Ordering::SeqCst))
+    }
+}
+
+/// A managed lease on its way to the caller that requested it.
+///
+/// If the caller has stopped waiting, this value is dropped and releases the lease. A lease that
+/// was granted for the caller is also revoked. An adopted lease is not, because it existed before.
+#[derive(Debug)]
+pub struct UnclaimedLease {
+    lease: Option<Arc<ManagedLease>>,
+    is_adopted: bool,
+}
+
+impl UnclaimedLease {
+    pub fn granted(lease: Arc<ManagedLease>) -> Self {
+        Self { lease: Some(lease), is_adopted: false }
+    }
+
+    pub fn adopted(lease: Arc<ManagedLease>) -> Self {
+        Self { lease: Some(lease), is_adopted: true }
+    }
+
+    #[cfg(test)]
+    pub fn lease(&self) -> Option<&Arc<ManagedLease>> {
+        self.lease.as_ref()
+    }
+
+    /// Returns the lease to the caller, which is now its holder and must release it.
+    pub fn claim(mut self) -> Arc<ManagedLease> {
+        self.lease.take().expect("only this method and `drop` take the lease")
+    }
+}
+
+impl Drop for UnclaimedLease {
+    fn drop(&mut self) {
+        if let Some(lease) = self.lease.take() {
+            // The lease has no holder that could read when it ended, so the time does not matter.
+            if self.is_adopted {
+                lease.release(Instant::default());
+            } else {
+                lease.end(Instant::default());
+                lease.revoke_later();
+            }
+        }
+    }
+}
+
+/// The bit of a deadline that marks an ended lease. It is the highest bit, which no clock reaches.
+const ENDED: u64 = 1 << 63;
+
+impl ManagedLease {
+    pub fn new(
+        id: ManagedLeaseId,
+        scope: Bytes,
+        ttl: Duration,
+        deadline: Instant,
+        releases: &Arc<LeaseReleases>,
+    ) -> Self {
+        let deadline = AtomicU64::new(deadline_nanos(deadline));
+        let stalled_at = AtomicU64::new(u64::MAX);
+        let releases = Arc::clone(releases);
+        let wakers = Arc::default();
+        let is_tied = false;
+        Self { id, scope, ttl, is_tied, deadline, stalled_at, wakers, releases }
+    }
+
+    pub fn lease(&self) -> LeaseId {
+        self.id.lease
+    }
+
+    pub fn id(&self) -> ManagedLeaseId {
+        self.id
+    }
+
+    pub fn scope(&self) -> &[u8] {
+        &self.scope
+    }
+
+    pub fn ttl(&self) -> Duration {
+        self.ttl
+    }
+
+    /// Returns the deadline by the node's clock. If the lease has ended, this is when it ended.
+    pub fn deadline(&self) -> Instant {
+        Instant::from_nanos(self.deadline.load(Ordering::SeqCst) & !ENDED)
+    }
+
+    /// Returns whether the lease has ended because its node is closing.
+    pub fn is_closed(&self) -> bool {
+        self.releases.is_closed()
+    }
+
+    /// Suspends the renewals at `stalled_at`, unless the holder calls this again.
+    pub fn renew_until(&self, stalled_at: Instant) {
+        self.stalled_at.store(stalled_at.nanos(), Ordering::SeqCst);
+    }
+
+    /// Returns whether the renewals are suspended.
+    pub fn is_stalled(&self, now: Instant) -> bool {
+        now.nanos() >= self.stalled_at.load(Ordering::SeqCst)
+    }
+
+    /// Extends the deadline after a renewal. Returns false if the lease has already ended.
+    pub fn extend(&self, now: Instant, deadline: Instant) -> bool {
+        if self.has_ended(now) {
+            return false;
+        }
+        let later = |old: u64| (old & ENDED == 0).then(|| old.max(deadline_nanos(deadline)));
+        self.deadline.fetch_update(Ordering::SeqCst, Ordering::SeqCst, later).is_ok()
+    }
+
+    /// Returns whether the lease has ended.
+    ///
+    /// The first caller that sees the deadline passed ends the lease for all callers.
+    pub fn has_ended(&self, now: Instant) -> bool {
+        let mut seen = self.deadline.load(Ordering::SeqCst);
+        while seen & ENDED == 0 {
+            if now.nanos() < seen {
+                return false;
+            }
+            let ended = seen | ENDED;
+            let swapped =
+                self.deadline.compare_exchange(seen, ended, Ordering::SeqCst, Ordering::SeqCst);
+            match swapped {
+                Ok(_) => return true,
+                Err(other) => seen = other,
+            }
+        }
+        true
+    }
+
+    /// Ends the lease now. The caller must call [`WakerSet::wake`] afterwards.
+    pub fn end(&self, now: Instant) {
+        let ended = |old: u64| (old & ENDED == 0).then(|| old.min(deadline_nanos(now)) | ENDED);
+        // If the lease has already ended, keep the time of its end.
+        let _ = self.deadline.fetch_update(Ordering::SeqCst, Ordering::SeqCst, ended);
+    }
+
+    /// Ends the lease for its holder, and tells the node to stop renewing it.
+    pub fn release(&self, now: Instant) {
+        self.end(now);
+        self.releases.push(LeaseRelease { id: self.id, revoke: false });
+    }
+
+    /// Makes the node revoke an [ended](ManagedLease::end) lease at its next tick.
+    pub fn revoke_later(&self) {
+        self.releases.push(LeaseRelease { id: self.id, revoke: true });
+    }
+}
+
+fn deadline_nanos(at: Instant) -> u64 {
+    at.nanos().min(ENDED - 1)
+}

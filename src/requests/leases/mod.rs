@@ -1,0 +1,403 @@
+//! What the agent does for leases: keep-alives, managed leases, and cleaning up after holders.
+//!
+//! `managed_leases.rs` contains the timers of the leases that the agent renews for their holders,
+//! and `pending_deletions.rs` the keys that those holders failed to delete.
+//!
+//! One log entry renews all leases that wait at the same time:
+//!
+//! ```text
+//!   caller ─── keep 7 ────┐
+//!   caller ─── keep 9 ────┤  waiting ──► renew 7, 9, 4 ──► one write of this node
+//!   managed lease 4 due ──┘                                 │
+//!                                                           ▼ applied here: 5000, none, 3000
+//!   one result for each: 5000, not found, 3000 ◄────────────┘
+//! ```
+
+pub mod managed;
+pub mod pending_deletions;
+pub mod renewals;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use self::pending_deletions::PendingDeletions;
+use self::renewals::{DueLease, MAX_MANAGED_LEASES, ManagedLeases};
+use super::{AgentContext, AgentEvent, PendingWrites, RequestId, WriteOwner};
+use crate::base::ids::{Index, LeaseId};
+use crate::base::time::Instant;
+use crate::error::{Error, ErrorKind};
+use crate::requests::Response;
+use crate::requests::{
+    LeaseOpened, LeaseOpening, LeaseRelease, LeaseReleases, ManagedLease, PendingDeletion,
+    UnclaimedLease, closing_error,
+};
+use crate::state_machine::lease::LeaseTerms;
+use crate::state_machine::{Command, CommandResponse, MAX_RENEWALS, Rejection};
+
+/// A write that the agent makes for leases.
+#[derive(Debug)]
+pub enum LeaseWrite {
+    /// Renews leases. Contains the numbers of the renewals, in the order of the command.
+    Renewals(Vec<u64>),
+    /// Deletes a key that has no holder any more. Contains the encoded command.
+    Deletion(Bytes),
+    /// Grants a lease to manage, or renews an adopted one. The payload of `opening` is taken.
+    Opening { caller: RequestId, requested_at: Instant, opening: Box<LeaseOpening> },
+}
+
+/// The caller or the managed lease that receives the result of a renewal.
+#[derive(Clone, Copy, Debug)]
+enum RenewalOwner {
+    Caller(RequestId),
+    /// A managed lease, by its number.
+    Managed(u64),
+}
+
+/// A request to reset the remaining time of a lease to its TTL.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseRenewal {
+    /// With the index of its grant, or 0 for any.
+    lease: (LeaseId, Index),
+    owner: RenewalOwner,
+    /// The time of the request, before any message for it left this node.
+    requested_at: Instant,
+    deadline: Instant,
+}
+
+/// What the agent does for leases. See the module documentation.
+#[derive(Debug)]
+pub struct LeaseAgent {
+    /// The renewals without a result, by their numbers.
+    pub renewals: BTreeMap<u64, LeaseRenewal>,
+    last_renewal: u64,
+    /// The renewals from this number on are not part of a write yet.
+    next_unsent: u64,
+    pub managed: ManagedLeases,
+    /// The released leases and the failed deletions that holders have reported.
+    pub releases: Arc<LeaseReleases>,
+    pub deletions: PendingDeletions,
+    /// The pending request to end all sessions.
+    sessions_end: Option<RequestId>,
+}
+
+impl LeaseAgent {
+    pub fn new(heartbeat: Duration) -> Self {
+        let releases = Arc::default();
+        Self {
+            renewals: BTreeMap::new(),
+            last_renewal: 0,
+            next_unsent: 1,
+            managed: ManagedLeases::new(heartbeat),
+            deletions: PendingDeletions::new(&releases),
+            releases,
+            sessions_end: None,
+        }
+    }
+
+    /// Ends a lease that the cluster no longer has, for all of its holders.
+    pub fn on_lease_ended(&mut self, cx: &mut impl AgentContext, lease: LeaseId) {
+        let lost = self.managed.end_lease(lease, cx.now());
+        report_lost(cx, lost);
+    }
+
+    /// Ends the managed leases for which `is_gone` returns true.
+    pub fn end_where(
+        &mut self,
+        cx: &mut impl AgentContext,
+        is_gone: impl Fn(&ManagedLease) -> bool,
+    ) {
+        let lost = self.managed.end_where(cx.now(), is_gone);
+        report_lost(cx, lost);
+    }
+
+    // ---- requests
+
+    /// Queues a caller's keep-alive: it resets the remaining time of the lease to its TTL.
+    pub fn keep_alive(
+        &mut self,
+        cx: &mut impl AgentContext,
+        request_id: RequestId,
+        lease: LeaseId,
+        deadline: Instant,
+    ) {
+        self.renew(cx, RenewalOwner::Caller(request_id), (lease, Index::default()), deadline);
+    }
+
+    fn renew(
+        &mut self,
+        cx: &mut impl AgentContext,
+        owner: RenewalOwner,
+        lease: (LeaseId, Index),
+        deadline: Instant,
+    ) {
+        cx.add_deadline(deadline);
+        self.last_renewal += 1;
+        let renewal = LeaseRenewal { lease, owner, requested_at: cx.now(), deadline };
+        self.renewals.insert(self.last_renewal, renewal);
+    }
+
+    /// Opens a managed lease for a caller.
+    pub fn open(
+        &mut self,
+        cx: &mut impl AgentContext,
+        writes: &mut PendingWrites,
+        request_id: RequestId,
+        mut opening: LeaseOpening,
+        deadline: Instant,
+    ) {
+        self.process_releases(cx, writes);
+        if self.releases.is_closed() {
+            return cx.respond(request_id, Response::Failed(closing_error()));
+        }
+        if !self.managed.reserve_slot() {
+            let text = format!(
+                "too many managed leases on this node or client (limit {MAX_MANAGED_LEASES})"
+            );
+            return cx
+                .respond(request_id, Response::Failed(Error::new(ErrorKind::Overloaded, text)));
+        }
+        let payload = std::mem::take(&mut opening.payload);
+        let opening = Box::new(opening);
+        let write = LeaseWrite::Opening { caller: request_id, requested_at: cx.now(), opening };
+        if let Err(error) = writes.push(cx, WriteOwner::Lease(write), payload, deadline) {
+            self.managed.free_slot();
+            cx.respond(request_id, Response::Failed(error));
+        }
+    }
+
+    /// Ends all sessions and revokes their leases, because this node closes.
+    ///
+    /// The revocations are retried until they commit, like the deletions of abandoned keys.
+    pub fn end_sessions(
+        &mut self,
+        cx: &mut impl AgentContext,
+        writes: &mut PendingWrites,
+        request_id: RequestId,
+    ) {
+        // The loop below revokes all managed leases. First stop managing the leases that were
+        // released without a revocation: they must stay until they expire.
+        self.process_releases(cx, writes);
+        self.releases.close();
+        for lease in self.managed.end_where(cx.now(), |_| true) {
+            let command = lease.id().revocation();
+            lease.releases.delete_later(PendingDeletion { command, key_exists: true });
+            cx.report_lost(lease);
+        }
+        self.sessions_end = Some(request_id);
+    }
+
+    /// Responds to the request to end all sessions once no key is left to delete.
+    ///
+    /// Without a leader, this cannot happen, so the response is sent at once.
+    pub fn respond_if_sessions_ended(&mut self, cx: &mut impl AgentContext, is_leaderless: bool) {
+        let is_done = |_: &mut RequestId| is_leaderless || self.deletions.is_empty();
+        if let Some(request_id) = self.sessions_end.take_if(is_done) {
+            cx.respond(request_id, Response::Done);
+        }
+    }
+
+    /// Finds out whether the tied leases still exist, after the cluster may have seen a crash.
+    pub fn renew_tied(&mut self, now: Instant) {
+        self.managed.renew_tied(now);
+    }
+
+    // ---- regular work
+
+    /// Checks the managed leases that are due, and makes all waiting writes for leases.
+    pub fn maintain(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
+        self.process_releases(cx, writes);
+        self.deletions.add_reported(writes.next_sequence());
+        while let Some(due) = self.managed.take_due(cx.now()) {
+            match due {
+                DueLease::Renew(id, deadline) => {
+                    self.renew(
+                        cx,
+                        RenewalOwner::Managed(id.number),
+                        (id.lease, id.grant_index),
+                        deadline,
+                    );
+                }
+                DueLease::Stalled => {}
+                DueLease::Lost(lease) => cx.report_lost(lease),
+            }
+        }
+        // Without a route, the writes could not be sent, but would fill the window of pending
+        // writes. More renewals can join the same write until there is one.
+        if cx.route().is_some() {
+            self.write_deletions(cx, writes);
+            self.write_renewals(cx, writes);
+        }
+    }
+
+    /// Stops managing the leases that their holders have released, and revokes them if requested.
+    fn process_releases(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
+        for LeaseRelease { id, revoke } in self.releases.take_releases() {
+            self.managed.remove(id.lease, id.number);
+            if revoke {
+                // If there are too many pending writes, the lease expires instead.
+                writes.push_internal(cx, WriteOwner::Internal, id.revocation().encode());
+            }
+        }
+    }
+
+    /// Deletes keys that holders failed to delete.
+    fn write_deletions(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
+        while let Some(deletion) = self.deletions.next_write(writes.oldest_sequence()) {
+            let owner = WriteOwner::Lease(LeaseWrite::Deletion(deletion.clone()));
+            if !writes.push_internal(cx, owner, (&deletion[..]).into()) {
+                return self.deletions.finish(deletion, false);
+            }
+        }
+    }
+
+    fn write_renewals(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
+        // A lease takes at most 20 bytes, so the request is not too large.
+        let max_leases = (cx.agent_settings().max_request_bytes / 32).clamp(1, MAX_RENEWALS);
+        loop {
+            let unsent = self.renewals.range(self.next_unsent..).take(max_leases);
+            let (numbers, batch): (Vec<u64>, Vec<LeaseRenewal>) = unsent.unzip();
+            let Some(deadline) = batch.iter().map(|renewal| renewal.deadline).max() else { return };
+            self.next_unsent = numbers.last().expect("the batch is not empty") + 1;
+            let leases = batch.iter().map(|renewal| renewal.lease).collect();
+            let payload = Command::Renew { leases, scope: Bytes::new() }.encode();
+            let owner = WriteOwner::Lease(LeaseWrite::Renewals(numbers.clone()));
+            if let Err(error) = writes.push(cx, owner, payload, deadline) {
+                self.complete_renewals(cx, numbers, &Response::Failed(error));
+            }
+        }
+    }
+
+    /// Fails the keep-alives whose deadline has passed.
+    pub fn expire(&mut self, cx: &mut impl AgentContext) {
+        let expired = self.renewals.iter().filter(|(_, renewal)| cx.has_passed(renewal.deadline));
+        for number in expired.map(|(number, _)| *number).collect::<Vec<_>>() {
+            let text = "the deadline passed before the lease was renewed";
+            let error = Error::new(ErrorKind::Timeout, text);
+            let is_sent = number < self.next_unsent;
+            let error = if is_sent { error.with_unknown_outcome() } else { error };
+            self.complete_renewals(cx, vec![number], &Response::Failed(error));
+        }
+    }
+
+    // ---- results
+
+    /// Handles the response to a write that this node made for leases.
+    pub fn complete_write(
+        &mut self,
+        cx: &mut impl AgentContext,
+        write: LeaseWrite,
+        response: Response,
+    ) {
+        match write {
+            LeaseWrite::Renewals(numbers) => self.complete_renewals(cx, numbers, &response),
+            LeaseWrite::Deletion(deletion) => {
+                cx.count(AgentEvent::Deletion);
+                self.deletions.finish(deletion, matches!(response, Response::Applied(_)));
+            }
+            LeaseWrite::Opening { caller, requested_at, opening } => {
+                self.managed.free_slot();
+                let response = match response {
+                    // The node is closing, and the caller never received the lease. Let it expire.
+                    Response::Applied(_) if self.releases.is_closed() => {
+                        Response::Failed(closing_error().with_unknown_outcome())
+                    }
+                    Response::Applied(response) => {
+                        Response::Opened(self.manage(response, *opening, requested_at))
+                    }
+                    other => other,
+                };
+                cx.respond(caller, response);
+            }
+        }
+    }
+
+    /// Starts to manage a lease after it was granted, or after the lease `adopted` was renewed.
+    fn manage(
+        &mut self,
+        response: CommandResponse,
+        LeaseOpening { adopted, scope, is_tied, .. }: LeaseOpening,
+        requested_at: Instant,
+    ) -> LeaseOpened {
+        let (id, terms) = match (response, adopted) {
+            (CommandResponse::Granted { lease, ttl, granted_at }, None) => {
+                (lease, Some(LeaseTerms { ttl, granted_at, scope, is_tied }))
+            }
+            (CommandResponse::Renewed(mut renewed), Some(lease)) => {
+                (lease, renewed.pop().flatten())
+            }
+            (response, _) => return LeaseOpened::Failed(response),
+        };
+        let Some(terms) = terms else {
+            return LeaseOpened::Failed(CommandResponse::Rejected(Rejection::LeaseNotFound(id)));
+        };
+        let managed = self.managed.add(id, terms, requested_at, &self.releases);
+        let is_adopted = adopted.is_some();
+        LeaseOpened::Managed(if is_adopted {
+            UnclaimedLease::adopted(managed)
+        } else {
+            UnclaimedLease::granted(managed)
+        })
+    }
+
+    /// Distributes the response to a write to the renewals in it. Some may have expired already.
+    fn complete_renewals(
+        &mut self,
+        cx: &mut impl AgentContext,
+        numbers: Vec<u64>,
+        response: &Response,
+    ) {
+        for (at, number) in numbers.into_iter().enumerate() {
+            let Some(renewal) = self.renewals.remove(&number) else { continue };
+            let response = match response {
+                Response::Applied(CommandResponse::Renewed(renewed)) => {
+                    Response::Applied(match renewed.get(at) {
+                        Some(terms @ Some(_)) => CommandResponse::Renewed(vec![terms.clone()]),
+                        _ => CommandResponse::Rejected(Rejection::LeaseNotFound(renewal.lease.0)),
+                    })
+                }
+                Response::Applied(other) => Response::Applied(other.clone()),
+                Response::Failed(error) => Response::Failed(error.duplicate()),
+                other => unreachable!("a write is applied or fails: {other:?}"),
+            };
+            match renewal.owner {
+                RenewalOwner::Caller(request_id) => cx.respond(request_id, response),
+                RenewalOwner::Managed(number) => {
+                    self.complete_managed(cx, number, renewal, &response);
+                }
+            }
+        }
+    }
+
+    fn complete_managed(
+        &mut self,
+        cx: &mut impl AgentContext,
+        number: u64,
+        LeaseRenewal { lease: (lease, _), requested_at, .. }: LeaseRenewal,
+        response: &Response,
+    ) {
+        let lost = match response {
+            Response::Applied(CommandResponse::Renewed(_)) => {
+                self.managed.on_renewed(lease, number, requested_at, cx.now())
+            }
+            Response::Applied(CommandResponse::Rejected(Rejection::LeaseNotFound(_))) => {
+                self.managed.end(lease, number, cx.now())
+            }
+            _ => {
+                let retry_at = cx.now().after(cx.agent_settings().retry_interval);
+                self.managed.on_renewal_failed(lease, number, retry_at);
+                None
+            }
+        };
+        report_lost(cx, lost);
+    }
+}
+
+fn report_lost(cx: &mut impl AgentContext, lost: impl IntoIterator<Item = Arc<ManagedLease>>) {
+    lost.into_iter().for_each(|lease| cx.report_lost(lease));
+}
+
+#[cfg(test)]
+mod tests;

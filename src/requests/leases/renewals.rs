@@ -1,0 +1,221 @@
+//! Managed leases: this node renews them for their holders, without a thread for each.
+//!
+//! Each managed lease has one timer. The timer expires when the next renewal is due, a third of the
+//! TTL after the previous renewal was requested. While a renewal is in flight, the timer expires at
+//! the lease's deadline. Renewal times are rounded down to multiples of a common interval, so that
+//! leases that are due at about the same time are renewed by one log entry.
+//!
+//! ```text
+//!   intervals  |   |   |   |   |   |   |   |   |   |   |
+//!   lease 4    requested ──────► renew 4, 9
+//!   lease 9          requested ► ┘
+//! ```
+//!
+//! A lease is managed until it ends: its deadline passes, the replicated state no longer contains
+//! it, its holder releases it, or the node stops. The end is final, and wakes all tasks that wait
+//! for it.
+//!
+//! At most [`MAX_MANAGED_LEASES`] are managed. Each lease reserves a slot before it is requested.
+//! The slot is free as soon as the holder releases the lease.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::ids::LeaseId;
+use crate::base::time::{Instant, nanos};
+use crate::requests::{LeaseReleases, ManagedLease, ManagedLeaseId, deadline};
+use crate::state_machine::lease::LeaseTerms;
+
+/// The maximum number of leases that one node manages.
+pub const MAX_MANAGED_LEASES: usize = 1 << 17;
+
+/// The number of renewals per TTL.
+const RENEWALS_PER_TTL: u32 = 3;
+
+/// How often per TTL the node checks whether a stalled holder has recovered.
+const STALL_CHECKS_PER_TTL: u32 = 12;
+
+/// A lease and a number that is never reused. A lease may be managed for several holders.
+type HolderKey = (LeaseId, u64);
+
+/// The managed leases of one node. See the module documentation.
+#[derive(Debug)]
+pub struct ManagedLeases {
+    /// Renewal times are multiples of this interval.
+    batch_interval: Duration,
+    /// The leases, each with its time in `due`.
+    leases: BTreeMap<HolderKey, (Arc<ManagedLease>, Instant)>,
+    /// The time of the next renewal or the deadline of each lease.
+    due: BTreeSet<(Instant, HolderKey)>,
+    last_number: u64,
+    /// The number of slots reserved for leases that are being opened.
+    reserved: usize,
+}
+
+/// The action for a managed lease that is due.
+#[derive(Debug)]
+pub enum DueLease {
+    /// Renew the lease before the deadline.
+    Renew(ManagedLeaseId, Instant),
+    /// The holder has stalled, so the lease is not renewed for now.
+    Stalled,
+    /// The lease is no longer managed, and its waiters must be woken.
+    Lost(Arc<ManagedLease>),
+}
+
+impl ManagedLeases {
+    pub fn new(batch_interval: Duration) -> Self {
+        let leases = BTreeMap::new();
+        let due = BTreeSet::new();
+        Self { batch_interval, leases, due, last_number: 0, reserved: 0 }
+    }
+
+    /// Returns the number of slots in use.
+    pub fn len(&self) -> usize {
+        self.leases.len() + self.reserved
+    }
+
+    /// Reserves a slot for a lease before it is opened. Returns false if no slot is free.
+    pub fn reserve_slot(&mut self) -> bool {
+        let has_slot = self.len() < MAX_MANAGED_LEASES;
+        self.reserved += usize::from(has_slot);
+        has_slot
+    }
+
+    /// Frees a [reserved](Self::reserve_slot) slot when its lease was opened or could not be
+    /// opened.
+    pub fn free_slot(&mut self) {
+        self.reserved = self.reserved.checked_sub(1).expect("the slot was reserved");
+    }
+
+    /// Starts to manage a lease whose grant or renewal was requested at `requested_at`.
+    pub fn add(
+        &mut self,
+        id: LeaseId,
+        lease: LeaseTerms,
+        requested_at: Instant,
+        releases: &Arc<LeaseReleases>,
+    ) -> Arc<ManagedLease> {
+        self.last_number += 1;
+        let number = self.last_number;
+        let ttl = Duration::from_millis(lease.ttl);
+        let key = ManagedLeaseId { lease: id, grant_index: lease.granted_at, number };
+        let deadline = deadline(requested_at, ttl);
+        let mut managed = ManagedLease::new(key, lease.scope, ttl, deadline, releases);
+        managed.is_tied = lease.is_tied;
+        let managed = Arc::new(managed);
+        let next_due = self.next_renewal(&managed, requested_at);
+        self.leases.insert((id, number), (Arc::clone(&managed), next_due));
+        self.due.insert((next_due, (id, number)));
+        assert_eq!(self.due.len(), self.leases.len(), "each managed lease has one timer");
+        managed
+    }
+
+    /// Returns the time of the next renewal, a third of the TTL after `requested_at`.
+    ///
+    /// It is rounded down to a multiple of `batch_interval`, if that is still after `requested_at`.
+    fn next_renewal(&self, lease: &ManagedLease, requested_at: Instant) -> Instant {
+        let at = requested_at.after(lease.ttl() / RENEWALS_PER_TTL);
+        let interval = nanos(self.batch_interval).max(1);
+        let rounded = Instant::from_nanos(at.nanos() / interval * interval);
+        let at = if rounded > requested_at { rounded } else { at };
+        at.min(lease.deadline())
+    }
+
+    /// Returns the action for the next lease that is due at `now`.
+    pub fn take_due(&mut self, now: Instant) -> Option<DueLease> {
+        let (_, (id, number)) = self.due.first().copied().filter(|(at, _)| *at <= now)?;
+        let (lease, _) = self.leases.get(&(id, number)).expect("each timer has a lease");
+        if lease.has_ended(now) {
+            return self.remove(id, number).map(DueLease::Lost);
+        }
+        let managed_id = lease.id();
+        let deadline = lease.deadline();
+        if lease.is_stalled(now) {
+            // The lease is not revoked, because its holder may rely on the deadline.
+            let check_at = now.after(lease.ttl() / STALL_CHECKS_PER_TTL).min(deadline);
+            self.reschedule((id, number), check_at);
+            return Some(DueLease::Stalled);
+        }
+        self.reschedule((id, number), deadline);
+        Some(DueLease::Renew(managed_id, deadline))
+    }
+
+    /// Extends a lease after a renewal. Returns the lease if it had already ended.
+    pub fn on_renewed(
+        &mut self,
+        id: LeaseId,
+        number: u64,
+        requested_at: Instant,
+        now: Instant,
+    ) -> Option<Arc<ManagedLease>> {
+        let (lease, _) = self.leases.get(&(id, number))?;
+        if !lease.extend(now, deadline(requested_at, lease.ttl())) {
+            return self.remove(id, number);
+        }
+        let next = self.next_renewal(lease, requested_at);
+        self.reschedule((id, number), next);
+        None
+    }
+
+    /// Schedules another renewal at `retry_at`, because the result of the last one is unknown.
+    pub fn on_renewal_failed(&mut self, id: LeaseId, number: u64, retry_at: Instant) {
+        if let Some((lease, _)) = self.leases.get(&(id, number)) {
+            let next = retry_at.min(lease.deadline());
+            self.reschedule((id, number), next);
+        }
+    }
+
+    /// Makes the renewals of the tied leases due, unless they are in flight.
+    pub fn renew_tied(&mut self, now: Instant) {
+        let is_waiting = |lease: &ManagedLease, due| lease.is_tied && due < lease.deadline();
+        let waiting = self.leases.iter().filter(|(_, (lease, due))| is_waiting(lease, *due));
+        for key in waiting.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.reschedule(key, now);
+        }
+    }
+
+    /// Ends the lease of one holder, because the replicated state does not contain it.
+    pub fn end(&mut self, id: LeaseId, number: u64, now: Instant) -> Option<Arc<ManagedLease>> {
+        self.remove(id, number).inspect(|lease| lease.end(now))
+    }
+
+    /// Ends a lease for all of its holders.
+    pub fn end_lease(&mut self, id: LeaseId, now: Instant) -> Vec<Arc<ManagedLease>> {
+        let holders = self.leases.range((id, 0)..=(id, u64::MAX));
+        let holders: Vec<HolderKey> = holders.map(|(key, _)| *key).collect();
+        holders.into_iter().filter_map(|(id, number)| self.end(id, number, now)).collect()
+    }
+
+    /// Ends and returns the leases for which `must_end` returns true.
+    pub fn end_where(
+        &mut self,
+        now: Instant,
+        must_end: impl Fn(&ManagedLease) -> bool,
+    ) -> Vec<Arc<ManagedLease>> {
+        let ended = self.leases.iter().filter(|(_, (lease, _))| must_end(lease));
+        let ended: Vec<HolderKey> = ended.map(|(key, _)| *key).collect();
+        ended.into_iter().filter_map(|(id, number)| self.end(id, number, now)).collect()
+    }
+
+    /// Returns when [`take_due`](Self::take_due) must be called next.
+    pub fn next_due(&self) -> Option<Instant> {
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    fn reschedule(&mut self, key: HolderKey, next_due: Instant) {
+        let (_, due) = self.leases.get_mut(&key).expect("the lease is managed");
+        let had_timer = self.due.remove(&(*due, key));
+        assert!(had_timer, "each managed lease has one timer");
+        *due = next_due;
+        self.due.insert((next_due, key));
+    }
+
+    /// Stops managing a lease for one holder.
+    pub fn remove(&mut self, id: LeaseId, number: u64) -> Option<Arc<ManagedLease>> {
+        let (lease, next_due) = self.leases.remove(&(id, number))?;
+        self.due.remove(&(next_due, (id, number)));
+        Some(lease)
+    }
+}

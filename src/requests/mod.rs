@@ -1,0 +1,113 @@
+//! Requests on their way from a handle to the log, and their responses on the way back.
+//!
+//! Handles such as [`Store`](crate::Store) submit a [`Request`] to a [`Backend`], which is a node
+//! or a client. The *agent* is the part of a backend that works for its callers until each request
+//! has a [`Response`]. It is a state machine without I/O, and nodes and clients share it.
+//!
+//! A client treats a member as a follower treats its leader. Both number each write once and send
+//! it until they know its outcome (`writes.rs`). Both renew the leases of their sessions, and clean
+//! up after dropped calls (`leases/`). They differ only in how a write travels, and in how its
+//! response returns.
+
+mod backend;
+#[cfg(feature = "metrics")]
+pub mod duration_histogram;
+pub mod leases;
+pub mod quota;
+mod request;
+mod slow_calls;
+#[cfg(test)]
+mod tests;
+mod timers;
+mod writes;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use self::backend::{
+    Backend, BackendInfo, ConnectionState, Limits, LocalData, MAX_RESPONSE_BYTES, ResponseSender,
+    Scheduler, Submission, SubmitMode, check_response_size, response_lost, shutdown_error,
+};
+pub use self::leases::managed::{
+    LeaseInfo, LeaseOpened, LeaseOpening, LeaseRelease, LeaseReleases, LeaseState,
+    MAX_PENDING_DELETIONS, ManagedLease, ManagedLeaseId, PendingDeletion, UnclaimedLease,
+    closing_error, deadline,
+};
+pub use self::leases::{LeaseAgent, LeaseWrite};
+pub use self::request::{
+    ChunkPage, ChunkQuery, Freshness, KeyHash, Lookup, MAX_NAMED_LEASES, Request, Response,
+};
+pub use self::slow_calls::{SlowCallLog, StageClock, StageMark, StageTimes, WaitStage};
+pub use self::timers::{Deadlines, Timers};
+pub use self::writes::{PendingWrite, PendingWrites, WriteOwner};
+use crate::base::format::Format;
+use crate::base::time::Instant;
+use crate::state_machine::Origin;
+
+/// Identifies a pending request. The owner of the agent chooses it, and the agent only returns it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RequestId(pub u64);
+
+/// What an agent needs from its node or its client. It receives this as the parameter `cx`.
+pub trait AgentContext {
+    /// Returns the time, which never decreases.
+    fn now(&self) -> Instant;
+
+    fn agent_settings(&self) -> AgentSettings;
+
+    /// Returns the format in which writes are sent.
+    fn format(&self) -> Format;
+
+    /// Returns the origin of a write.
+    fn origin(&self, sequence: u64, watermark: u64) -> Origin;
+
+    /// Returns the number of the way that writes take now, or `None` if there is none.
+    ///
+    /// On a node, this is the term of its leader. On a client, it is the number of its link.
+    fn route(&self) -> Option<u64>;
+
+    /// Returns the end of a timeout error, unless the route is known to work.
+    fn unavailability(&self) -> Option<String>;
+
+    fn deadlines(&mut self) -> &mut Deadlines;
+
+    fn respond(&mut self, request_id: RequestId, response: Response);
+
+    /// Wakes the waiters of a managed lease that has ended, after all locks are released.
+    fn report_lost(&mut self, lease: Arc<ManagedLease>);
+
+    fn count(&mut self, _event: AgentEvent) {}
+
+    /// Registers the deadline of a new request or write.
+    fn add_deadline(&mut self, deadline: Instant) {
+        self.deadlines().add(deadline);
+    }
+
+    /// Returns whether a deadline has passed. If not, registers it again.
+    fn has_passed(&mut self, deadline: Instant) -> bool {
+        let has_passed = deadline <= self.now();
+        if !has_passed {
+            self.add_deadline(deadline);
+        }
+        has_passed
+    }
+}
+
+/// The settings that an agent uses.
+#[derive(Clone, Copy, Debug)]
+pub struct AgentSettings {
+    /// The time after which a failed renewal or an unanswered write is sent again.
+    pub retry_interval: Duration,
+    /// The timeout of the agent's own writes.
+    pub stall_timeout: Duration,
+    pub max_request_bytes: usize,
+}
+
+/// A rare event, which a replica counts for the simulator.
+#[derive(Clone, Copy, Debug)]
+pub enum AgentEvent {
+    RetryAfterTimeout,
+    RetryOnNewRoute,
+    /// A write that deletes an abandoned key has ended, possibly with an error.
+    Deletion,
+}

@@ -1,0 +1,198 @@
+//! Rejects writes that add data when the live data has reached the quota.
+//!
+//! The quota is *soft*: each member compares its own live data with the quota before it proposes a
+//! write, and not again when the write is applied. Members collect compacted versions at different
+//! times. So if they checked while applying, one member could reject a write that the others apply,
+//! and its data would then differ.
+//!
+//! A write that has waited for its turn is checked again, so concurrent writes exceed the quota
+//! only by what is in flight (`node/driver/write_queue.rs`).
+//!
+//! A full store must let its users free space:
+//!
+//! | write | limit of the live data |
+//! |---|---|
+//! | adds nothing, grants a lease, or only changes the state of a job | none |
+//! | a lock, which a client may need before it can delete; a long reason | an eighth more |
+//! | replaces or deletes at least as much as it adds | a sixteenth more |
+//! | any other | the quota |
+//!
+//! The errors of failed jobs can take the live data beyond all these limits. A worker must still be
+//! able to open a session then.
+//!
+//! The third kind is an estimate: concurrent writes can all count the same deleted key. Its limit
+//! keeps them from taking the reserve of the second kind.
+
+use super::Limits;
+use crate::base::vec_map::VecSet;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::{KeyValue, MvccReader};
+use crate::state_machine::queue::{
+    JobChange, JobCommand, JobKey, JobPart, JobState, SHORT_REASON_BYTES,
+};
+use crate::state_machine::reserved::protected_prefix;
+use crate::state_machine::{Command, txn};
+
+/// The space that a version needs in addition to its key and value, as etcd estimates it.
+const VERSION_BYTES: usize = 256;
+const LEASE_BYTES: usize = 64;
+
+/// The most that a write may add if it uses the reserve of locks and long reasons.
+const MAX_RESERVE_BYTES: usize = 16 << 10;
+
+/// The number of keys of a deleted range that count as freed.
+const MAX_FREED_KEYS: usize = 16;
+
+/// Fails if the data that `command` adds does not fit into the quota.
+pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<()> {
+    let added = added_bytes(reader, command);
+    if added == 0 {
+        return Ok(());
+    }
+    let quota = limits.quota_bytes;
+    let with_history = limits.quota_includes_history;
+    let bytes = used_bytes(limits, reader);
+    let fits = |reserve: u64| (bytes as u64 + added as u64) < quota.saturating_add(reserve);
+    if fits(0)
+        || (fits(quota / 8) && added <= MAX_RESERVE_BYTES && !command.adds_data())
+        || (!with_history && fits(quota / 16) && frees_space(reader, command, 0))
+    {
+        return Ok(());
+    }
+    let (data, remedy) = if with_history {
+        ("live data and the history have", "delete keys, then compact")
+    } else {
+        ("live data has", "delete keys")
+    };
+    let message = format!(
+        "no space for {added} more bytes: the {data} {bytes} bytes (quota_bytes is {quota}); \
+         {remedy}"
+    );
+    Err(Error::new(ErrorKind::NoSpace, message))
+}
+
+/// Returns whether a command may use the margin of a disk.
+///
+/// A replaced version stays in the history. So a write of data must free at least
+/// [`VERSION_BYTES`] more than it adds, and a caller cannot repeat such writes without end.
+pub fn is_cleanup(reader: &MvccReader, command: &Command) -> bool {
+    added_bytes(reader, command) <= MAX_RESERVE_BYTES
+        && (!command.adds_data() || frees_space(reader, command, VERSION_BYTES))
+}
+
+fn added_bytes(reader: &MvccReader, command: &Command) -> usize {
+    match command {
+        Command::Put(put) => put_bytes(reader, put),
+        Command::Txn(txn) => txn_bytes(reader, txn),
+        Command::Job(job) => job_bytes(job),
+        Command::ExtendedPut(it) => put_bytes(reader, &it.put) + lease_bytes(it),
+        _ => 0,
+    }
+}
+
+fn lease_bytes(put: &txn::ExtendedPutCommand) -> usize {
+    if put.ttl > 0 { LEASE_BYTES } else { 0 }
+}
+
+/// Returns whether the quota rejects even the smallest put: a key of one byte without a lease.
+pub fn is_at_quota(limits: &Limits, reader: &MvccReader) -> bool {
+    (used_bytes(limits, reader) + VERSION_BYTES + 1) as u64 >= limits.quota_bytes
+}
+
+fn used_bytes(limits: &Limits, reader: &MvccReader) -> usize {
+    if limits.quota_includes_history { reader.readable_bytes() } else { reader.live_bytes() }
+}
+
+fn put_bytes(reader: &MvccReader, put: &txn::PutCommand) -> usize {
+    let mut value = put.value.len();
+    if put.ignore_value {
+        // The new version contains a copy of the current value.
+        value = current(reader, &put.key).map_or(0, |kv| kv.value_len());
+    }
+    VERSION_BYTES + put.key.len() + value
+}
+
+/// A transition replaces one record with another one, so consumers can drain a full store.
+fn job_bytes(command: &JobCommand) -> usize {
+    let key_bytes = |id: &[u8]| VERSION_BYTES + command.queue.len() + id.len();
+    match &command.change {
+        JobChange::Enqueue(job) => 2 * key_bytes(&job.id) + job.value.len(),
+        JobChange::Fail { reason, .. } => reason.len().saturating_sub(SHORT_REASON_BYTES),
+        _ => 0,
+    }
+}
+
+fn current(reader: &MvccReader, key: &[u8]) -> Option<KeyValue> {
+    reader.get(key, None).ok().and_then(|(_, kv)| kv)
+}
+
+/// Returns whether a command would free `surplus` bytes more than it adds, if it ran now.
+fn frees_space(reader: &MvccReader, command: &Command, surplus: usize) -> bool {
+    let frees = |growth: i128| growth + surplus as i128 <= 0;
+    match command {
+        Command::Put(put) => frees(put_growth(reader, put)),
+        Command::ExtendedPut(it) => frees(put_growth(reader, &it.put) + lease_bytes(it) as i128),
+        Command::Txn(txn) => [&txn.success, &txn.failure].into_iter().all(|ops| {
+            branch_bytes(reader, ops) == 0 || frees(branch_growth(reader, ops, &mut VecSet::new()))
+        }),
+        _ => false,
+    }
+}
+
+fn version_bytes(kv: &KeyValue) -> usize {
+    VERSION_BYTES + kv.key().len() + kv.value_len()
+}
+
+fn put_growth(reader: &MvccReader, put: &txn::PutCommand) -> i128 {
+    let replaced = current(reader, &put.key).as_ref().map_or(0, version_bytes);
+    put_bytes(reader, put) as i128 - replaced as i128
+}
+
+fn job_growth(reader: &MvccReader, command: &JobCommand) -> i128 {
+    let JobChange::Ack(claim) = &command.change else { return job_bytes(command) as i128 };
+    let job = JobKey { queue: &command.queue, id: &claim.id };
+    let freed = [JobPart::Value, JobPart::State(JobState::Claimed)]
+        .map(|part| current(reader, &job.of(part)).as_ref().map_or(0, version_bytes));
+    -(freed.iter().sum::<usize>() as i128)
+}
+
+/// Returns by how many bytes the live data grows at most.
+///
+/// Deletions can overlap, so `freed` collects the keys that are counted already.
+fn branch_growth(reader: &MvccReader, ops: &[txn::OpCommand], freed: &mut VecSet<Vec<u8>>) -> i128 {
+    let op_growth =
+        |op: &txn::OpCommand| match op {
+            txn::OpCommand::Put(put) => put_growth(reader, put),
+            txn::OpCommand::Txn(txn) if txn.compares.is_empty() => {
+                branch_growth(reader, &txn.success, freed)
+            }
+            txn::OpCommand::Txn(txn) => branch_growth(reader, &txn.success, freed)
+                .max(branch_growth(reader, &txn.failure, freed)),
+            txn::OpCommand::Job(job) => job_growth(reader, job),
+            txn::OpCommand::Delete(delete) => {
+                let first =
+                    reader.pin(None).and_then(|at| at.chunk(&delete.range, None, MAX_FREED_KEYS));
+                let is_deleted = |key| protected_prefix(delete.range.start(), key).is_none();
+                let deleted = first.iter().flatten().filter(|kv| is_deleted(kv.key()));
+                let new = deleted.filter(|kv| freed.insert(kv.key().to_vec()));
+                -(new.map(version_bytes).sum::<usize>() as i128)
+            }
+            txn::OpCommand::Range(_) => 0,
+        };
+    ops.iter().map(op_growth).sum()
+}
+
+/// Returns the bytes of the branch that adds more.
+fn txn_bytes(reader: &MvccReader, txn: &txn::TxnCommand) -> usize {
+    branch_bytes(reader, &txn.success).max(branch_bytes(reader, &txn.failure))
+}
+
+fn branch_bytes(reader: &MvccReader, ops: &[txn::OpCommand]) -> usize {
+    let op_bytes = |op: &txn::OpCommand| match op {
+        txn::OpCommand::Put(put) => put_bytes(reader, put),
+        txn::OpCommand::Txn(txn) => txn_bytes(reader, txn),
+        txn::OpCommand::Job(job) => job_bytes(job),
+        txn::OpCommand::Range(_) | txn::OpCommand::Delete(_) => 0,
+    };
+    ops.iter().map(op_bytes).sum()
+}

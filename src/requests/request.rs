@@ -1,0 +1,282 @@
+//! The requests of handles, and their responses.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+
+use crate::base::codec::{Encode, impl_encode};
+use crate::base::ids::{Index, LeaseId, NodeId, Revision};
+use crate::base::members::MemberList;
+use crate::base::vec_map::VecMap;
+use crate::error::Error;
+use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, PinnedHistory};
+use crate::requests::{LeaseOpened, LeaseOpening, LeaseState};
+use crate::state_machine::lease::{LeaseFilter, LeasePage};
+use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
+use crate::state_machine::{CommandResponse, KeyIdentity};
+
+/// A request from a handle to its backend.
+#[derive(Debug)]
+pub enum Request {
+    /// A write. The payload comes from `Command::encode`: free space for a header, then the
+    /// command.
+    Write(BytesMut),
+    /// A compaction. The response is sent when the member has freed the compacted versions.
+    Compact(BytesMut),
+    /// Renews a lease, which then has its full TTL again.
+    KeepAlive(LeaseId),
+    /// Grants a lease or adopts an existing one, and renews it until its holder releases it.
+    OpenLease(Box<LeaseOpening>),
+    /// A linearizable read. The response is sent when the member's state is recent enough to read.
+    Read,
+    Lookup(Box<Lookup>),
+    /// The response is sent when the timeout expires. Dropping the receiver cancels it.
+    Timer,
+    /// Ends the sessions of the backend before it closes. The response is sent when their leases
+    /// are revoked, and all other requests have their responses or have waited too long.
+    EndSessions,
+
+    // Only a node accepts the following requests.
+    /// A `Read` with which the library checks for a quorum. It is never logged as slow.
+    Probe,
+    /// Reads values from the disk. If `is_limited` is false, a full node accepts it too.
+    Values {
+        missing: MissingValues,
+        is_limited: bool,
+    },
+    /// Returns the members that this member knows.
+    ListMembers,
+    /// The response is sent when the version of the members is higher than this one. Dropping the
+    /// receiver cancels the request.
+    MembersChanged(Index),
+    /// Like `MembersChanged`, for the version of the attributes on this node.
+    AttributesChanged(u64),
+    /// Transfers leadership to another member.
+    Transfer(NodeId),
+    /// Founds a cluster, which is empty or has the data of a backup.
+    Found(Option<PathBuf>),
+    /// Removes the member of a closing node from its cluster.
+    Leave,
+}
+
+impl Request {
+    /// Returns whether the request is meant to end soon, so that a slow one is a sign of trouble.
+    pub fn is_timed(&self) -> bool {
+        match self {
+            Self::Lookup(lookup) => !lookup.waits(),
+            Self::Write(_)
+            | Self::KeepAlive(_)
+            | Self::OpenLease(_)
+            | Self::Read
+            | Self::Values { .. } => true,
+            _ => false,
+        }
+    }
+
+    pub fn lookup(lookup: Lookup) -> Self {
+        Self::Lookup(Box::new(lookup))
+    }
+
+    /// Returns whether the request is a write of a caller, which can take effect without a
+    /// response.
+    pub fn is_write(&self) -> bool {
+        matches!(self, Self::Write(_) | Self::Compact(_) | Self::KeepAlive(_) | Self::OpenLease(_))
+    }
+
+    /// Returns the size of the encoded command, or 0 if there is none.
+    pub fn payload_bytes(&self) -> usize {
+        match self {
+            Self::Write(payload) | Self::Compact(payload) => payload.len(),
+            Self::OpenLease(opening) => opening.payload.len(),
+            _ => 0,
+        }
+    }
+}
+
+/// A request that changes nothing, so a client can repeat it on another member.
+///
+/// All keys include the prefix of the handle's scope.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// Returns the state of a lease, and the revision at that time. The result is linearizable.
+    Lease {
+        lease: LeaseId,
+        filter: LeaseFilter,
+        with_keys: bool,
+    },
+    /// Returns a page of the leases that the member knows.
+    Leases {
+        filter: LeaseFilter,
+        after: LeaseId,
+    },
+    /// Returns the keys and values of the attributes in a range, as the member knows them.
+    Attributes(KeyRange),
+    /// Hashes the keys up to a revision, by default the current one. A node responds with its
+    /// pinned history, which the caller hashes on its own thread.
+    Hash(Option<Revision>),
+    MemberNames,
+    /// Returns the time of the lease clock, as the member estimates it.
+    Clock,
+    /// Returns the clients that have granted the leases of up to [`MAX_NAMED_LEASES`] keys. A
+    /// client can guess leases, so it must name keys that it may read.
+    ClientNames(Vec<Bytes>),
+
+    // On a node, the caller's task runs the following lookups: see `Store::look_up`.
+    /// Runs a read-only transaction.
+    Keys {
+        txn: TxnCommand,
+        freshness: Freshness,
+    },
+    Chunk {
+        query: ChunkQuery,
+        freshness: Freshness,
+    },
+
+    // These have no timeout. Dropping the receiver cancels them.
+    /// Waits until the member has reached a revision.
+    AwaitRevision(Revision),
+    /// Waits until the key no longer exists with this identity.
+    AwaitKeyGone(KeyIdentity),
+    /// Waits until the queue in a directory has a ready job for this consumer.
+    AwaitJob(Bytes),
+}
+
+impl_encode!(enum Lookup {
+    1: Lease { lease, filter, with_keys },
+    2: Leases { filter, after },
+    3: Attributes(range),
+    4: Keys { txn, freshness },
+    5: Chunk { query, freshness },
+    6: Hash(at),
+    7: MemberNames,
+    8: AwaitRevision(revision),
+    9: AwaitKeyGone(key),
+    10: AwaitJob(queue),
+    11: Clock,
+    12: ClientNames(keys),
+});
+
+/// The number of leases whose clients a member looks up in one step.
+pub const MAX_NAMED_LEASES: usize = 1_000;
+
+impl Lookup {
+    /// Returns whether the lookup waits for other callers, without a timeout.
+    pub fn waits(&self) -> bool {
+        matches!(self, Self::AwaitRevision(_) | Self::AwaitKeyGone(_) | Self::AwaitJob(_))
+    }
+
+    pub fn encode(&self) -> Bytes {
+        let mut encoded = BytesMut::with_capacity(128);
+        self.encode_to(&mut encoded);
+        encoded.freeze()
+    }
+}
+
+/// The response to a request.
+#[derive(Debug)]
+pub enum Response {
+    /// The write was applied, with this response.
+    Applied(CommandResponse),
+    /// The request has succeeded. After a read request, the member's state may be read.
+    Done,
+    /// The result of opening a managed lease.
+    Opened(LeaseOpened),
+    /// The history of the published state, pinned so that it stays readable.
+    Pinned(Box<PinnedHistory>),
+    Members(Box<MemberList>),
+    /// The requested keys with their values.
+    Values(Vec<KeyValue>),
+    /// The agent and the replica report errors in this way. A caller receives them as `Err`.
+    Failed(Error),
+
+    // The results of lookups.
+    Lease(LeaseState),
+    Leases((Revision, LeasePage)),
+    Attributes(Vec<(Bytes, Bytes)>),
+    Keys(TxnCommandResponse),
+    Chunk(ChunkPage),
+    Hash(KeyHash),
+    MemberNames(VecMap<NodeId, String>),
+    /// In milliseconds.
+    Clock(u64),
+    ClientNames(Vec<(LeaseId, String)>),
+}
+
+impl Response {
+    pub fn into_result(self) -> Result<Self, Error> {
+        if let Self::Failed(error) = self { Err(error) } else { Ok(self) }
+    }
+}
+
+impl KeyValues for Response {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        match self {
+            Self::Applied(response) => response.for_each_kv(visit),
+            Self::Values(kvs) => kvs.for_each_kv(visit),
+            Self::Keys(response) => response.for_each_kv(visit),
+            Self::Chunk(page) => page.for_each_kv(visit),
+            _ => {}
+        }
+    }
+}
+
+impl KeyValues for ChunkPage {
+    fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
+        self.kvs.for_each_kv(visit);
+    }
+}
+
+/// How recent the state of a member must be for a read. By default, the read is linearizable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Freshness {
+    /// Whether a state of any age is accepted. Ignored if one of the two bounds below is set.
+    pub serializable: bool,
+    /// The revision that the state must have reached, or 0 for no bound.
+    pub at_least: Revision,
+    pub max_staleness: Option<Duration>,
+}
+
+impl_encode!(struct Freshness { serializable, at_least, max_staleness });
+
+/// A read of the next keys of a range. Unlike a range read, it does not count the others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChunkQuery {
+    pub range: KeyRange,
+    /// `None` for the newest revision.
+    pub at: Option<Revision>,
+    /// The last key of the previous chunk.
+    pub after: Option<Bytes>,
+    /// At least 1.
+    pub max_keys: usize,
+    /// The maximum size of the keys and values. The first key may exceed it.
+    pub max_bytes: usize,
+    pub keys_only: bool,
+}
+
+impl_encode!(struct ChunkQuery { range, at, after, max_keys, max_bytes, keys_only });
+
+/// The result of a [`ChunkQuery`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChunkPage {
+    /// The revision that was read.
+    pub revision: Revision,
+    pub kvs: Vec<KeyValue>,
+    /// Whether the range may have further keys.
+    pub more: bool,
+}
+
+impl_encode!(struct ChunkPage { revision, kvs, more });
+
+/// A hash of the readable versions of all keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyHash {
+    /// The revision of the member when it began to hash.
+    pub current: Revision,
+    pub value: u32,
+    /// The last revision that the hash covers.
+    pub revision: Revision,
+    pub compacted: Option<Revision>,
+}
+
+impl_encode!(struct KeyHash { current, value, revision, compacted });

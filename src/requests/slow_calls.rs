@@ -1,0 +1,188 @@
+//! Explains slow calls: what they have waited for, in a warning that is rate-limited.
+//!
+//! The log is one queue, so all pending writes of a node wait for the same thing: whatever the next
+//! entry to apply waits for. A node therefore needs no times for each entry. It sums up the time in
+//! each stage, and a call subtracts the sums at its start from those at its end.
+
+use std::fmt;
+use std::time::Duration;
+
+use tracing::{Dispatch, Id};
+
+use crate::base::ids::ClusterId;
+use crate::base::time::Instant;
+use crate::requests::ResponseSender;
+
+/// The shortest time between two warnings.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What a call waits for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WaitStage {
+    Disk,
+    #[default]
+    Quorum,
+    Apply,
+    Queue,
+}
+
+impl fmt::Display for WaitStage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Disk => "the disk",
+            Self::Quorum => "a quorum",
+            Self::Apply => "earlier entries to be applied",
+            Self::Queue => "its turn in the queue",
+        })
+    }
+}
+
+/// The time that a call has spent in each [`WaitStage`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StageTimes([Duration; 4]);
+
+impl StageTimes {
+    /// Counts all time after the queue for `stage`, for a call that does not wait for the log.
+    pub fn outside_the_log(mut self, stage: WaitStage) -> Self {
+        let admitted: Duration = self.0[..3].iter_mut().map(std::mem::take).sum();
+        self.0[stage as usize] += admitted;
+        self
+    }
+
+    pub fn total(&self) -> Duration {
+        self.0.iter().sum()
+    }
+
+    pub fn longest(&self) -> WaitStage {
+        let stages = [WaitStage::Disk, WaitStage::Quorum, WaitStage::Apply, WaitStage::Queue];
+        stages.into_iter().zip(self.0).max_by_key(|(_, time)| *time).expect("there are stages").0
+    }
+}
+
+/// The sums of a [`StageClock`] at one moment, in milliseconds. They wrap around.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StageMark([u32; 3]);
+
+/// Sums up the time that the next entry has waited for the disk, for a quorum and to be applied.
+#[derive(Debug, Default)]
+pub struct StageClock {
+    /// The stage since `at`. It is never the queue.
+    pub stage: WaitStage,
+    at: Instant,
+    sums: [Duration; 3],
+    mark: StageMark,
+}
+
+impl StageClock {
+    #[expect(clippy::cast_possible_truncation, reason = "a mark wraps around")]
+    pub fn advance(&mut self, now: Instant) {
+        let stage = self.stage as usize;
+        self.sums[stage] += now.since(std::mem::replace(&mut self.at, now));
+        self.mark.0[stage] = self.sums[stage].as_millis() as u32;
+    }
+
+    pub fn mark(&self) -> StageMark {
+        self.mark
+    }
+
+    /// Returns the times of a call that arrived at `received_at`, and left the queue at `start`.
+    pub fn times(&self, received_at: Instant, start: StageMark) -> StageTimes {
+        let [disk, quorum, apply] = std::array::from_fn(|stage| {
+            Duration::from_millis(self.mark.0[stage].wrapping_sub(start.0[stage]).into())
+        });
+        let queue = self.at.since(received_at).saturating_sub(disk + quorum + apply);
+        StageTimes([disk, quorum, apply, queue])
+    }
+}
+
+/// Decides which slow calls are logged.
+#[derive(Debug, Default)]
+pub struct SlowCallLog {
+    next_at: Instant,
+    /// The number of slow calls since the last warning.
+    suppressed: u64,
+}
+
+/// A warning. Logging it runs code of the application.
+pub struct SlowCall {
+    span: Option<tracing::Span>,
+    duration: Duration,
+    suppressed: u64,
+}
+
+impl SlowCallLog {
+    /// Returns whether a call that ends now is slow.
+    pub fn is_slow(now: Instant, threshold: Duration, sender: &ResponseSender) -> bool {
+        !threshold.is_zero() && now.since(sender.started_at) >= threshold
+    }
+
+    /// Counts a slow call. Returns its warning, unless the last one is too recent.
+    pub fn record(&mut self, now: Instant, sender: &mut ResponseSender) -> Option<SlowCall> {
+        if now < self.next_at {
+            self.suppressed += 1;
+            return None;
+        }
+        self.next_at = now.after(WARNING_INTERVAL);
+        let span = sender.span.take().map(|it| *it);
+        let duration = now.since(sender.started_at);
+        Some(SlowCall { span, duration, suppressed: std::mem::take(&mut self.suppressed) })
+    }
+}
+
+impl SlowCall {
+    /// Logs the call in the span of its caller. A client knows neither its member nor the stages.
+    pub fn log(self, cluster: ClusterId, node: Option<(String, StageTimes)>) {
+        let Self { span, duration, suppressed } = self;
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let (member, stages) = node.unzip();
+        let [disk_ms, quorum_ms, apply_ms, queue_ms] =
+            std::array::from_fn(|stage| stages.map(|it| millis(it.0[stage])));
+        let warn = |parent: Option<Id>| {
+            tracing::warn!(
+                parent: parent, %cluster, member, total_ms = millis(duration), queue_ms, disk_ms,
+                quorum_ms, apply_ms, suppressed, "a call was slow"
+            );
+        };
+        // This thread can have another subscriber, to which the id of the span means nothing.
+        let in_span = |(id, subscriber): (&Id, &Dispatch)| {
+            tracing::dispatcher::with_default(subscriber, || warn(Some(id.clone())));
+        };
+        span.and_then(|span| span.with_subscriber(in_span)).unwrap_or_else(|| warn(None));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::requests::{Request, Submission};
+
+    fn at(ms: u64) -> Instant {
+        Instant::from_nanos(ms * 1_000_000)
+    }
+
+    #[test]
+    fn a_call_has_the_stages_of_its_own_time_also_when_the_sums_wrap() {
+        for start in [100, u64::from(u32::MAX) - 10] {
+            let mut clock = StageClock::default();
+            clock.advance(at(start));
+            let mark = clock.mark();
+            for (stage, until) in [(WaitStage::Quorum, 30), (WaitStage::Disk, 830)] {
+                clock.stage = stage;
+                clock.advance(at(start + until));
+            }
+            let times = clock.times(at(start - 5), mark);
+            assert_eq!(times, StageTimes([800, 30, 0, 5].map(Duration::from_millis)));
+            assert_eq!(times.longest(), WaitStage::Disk);
+            let lookup = times.outside_the_log(WaitStage::Queue);
+            assert_eq!(lookup, StageTimes([0, 0, 0, 835].map(Duration::from_millis)));
+        }
+    }
+
+    #[test]
+    fn a_warning_counts_the_calls_since_the_previous_one() {
+        let mut sender = Submission::new(Request::Read, Duration::MAX).0.response;
+        let mut log = SlowCallLog::default();
+        let warnings = [1, 2, 9_000, 10_001].map(|ms| log.record(at(ms), &mut sender));
+        assert_eq!(warnings.map(|it| Some(it?.suppressed)), [Some(0), None, None, Some(2)]);
+    }
+}

@@ -1,0 +1,110 @@
+//! The timers of callers, and the deadlines of their requests.
+
+use std::collections::BTreeMap;
+
+use crate::base::time::Instant;
+use crate::requests::ResponseSender;
+
+/// Below this number of timers, dropped ones are not removed.
+const MIN_SWEEP_LEN: usize = 64;
+
+/// The deadline if nothing is pending.
+const NO_DEADLINE: Instant = Instant::from_nanos(u64::MAX);
+
+/// The pending timers of a node or a client, which end calls with a timeout.
+///
+/// With them, calls do not need the timers of an async runtime. Most callers drop their timer long
+/// before it expires, because the event that they wait for has happened. Dropped timers are removed
+/// when there are many timers, and always before a new one is rejected.
+#[derive(Debug, Default)]
+pub struct Timers<Due> {
+    /// The senders by deadline. Timers with equal deadlines are in the order of creation.
+    pending: BTreeMap<(Due, u64), ResponseSender>,
+    last_id: u64,
+    /// When there are this many timers, dropped timers are removed.
+    ///
+    /// Each removal sets this to twice the number of remaining timers. The average cost of adding a
+    /// timer is therefore constant, except near the limit.
+    sweep_at: usize,
+}
+
+impl<Due: Copy + Ord> Timers<Due> {
+    /// Adds a timer that expires at `due`.
+    ///
+    /// Returns the sender if there are already `limit` timers whose callers still wait.
+    pub fn add(
+        &mut self,
+        due: Due,
+        response: ResponseSender,
+        limit: usize,
+    ) -> Result<(), ResponseSender> {
+        if self.pending.len() >= self.sweep_at.max(MIN_SWEEP_LEN).min(limit) {
+            self.pending.retain(|_, response| !response.is_closed());
+            self.sweep_at = self.pending.len() * 2;
+        }
+        if self.pending.len() >= limit {
+            return Err(response);
+        }
+        self.last_id += 1;
+        self.pending.insert((due, self.last_id), response);
+        Ok(())
+    }
+
+    /// Removes and returns the first timer if it has expired.
+    pub fn take_expired(&mut self, now: Due) -> Option<ResponseSender> {
+        let first = self.pending.first_entry().filter(|it| it.key().0 <= now)?;
+        Some(first.remove())
+    }
+
+    pub fn next_due(&self) -> Option<Due> {
+        self.pending.first_key_value().map(|((due, _), _)| *due)
+    }
+
+    pub fn take_all(&mut self) -> impl Iterator<Item = ResponseSender> + use<Due> {
+        std::mem::take(&mut self.pending).into_values()
+    }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub fn len(&self) -> usize {
+        self.pending.len()
+    }
+}
+
+/// A lower bound of the deadlines of all pending requests and writes.
+///
+/// A value that is too low costs only one extra check.
+#[derive(Debug)]
+pub struct Deadlines {
+    earliest: Instant,
+}
+
+impl Default for Deadlines {
+    fn default() -> Self {
+        Self { earliest: NO_DEADLINE }
+    }
+}
+
+impl Deadlines {
+    pub fn add(&mut self, deadline: Instant) {
+        self.earliest = self.earliest.min(deadline);
+    }
+
+    pub fn earliest(&self) -> Instant {
+        self.earliest
+    }
+
+    /// Returns whether a deadline may have passed.
+    ///
+    /// The caller must then check every pending deadline with
+    /// [`has_passed`](super::AgentContext::has_passed).
+    pub fn start_expiry(&mut self, now: Instant) -> bool {
+        let is_due = self.earliest <= now;
+        if is_due {
+            self.earliest = NO_DEADLINE;
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests;

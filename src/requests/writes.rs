@@ -1,0 +1,467 @@
+//! Pending writes, from the caller's request until their outcome is known.
+//!
+//! Each write is stamped once with this node's identity and a sequence number, and then sent to the
+//! leader, or proposed directly if this node leads. It may be sent again, also to other leaders:
+//! the state machine applies the first copy that commits and skips the others.
+//!
+//! The response comes from this node's own state machine, when it applies the entry with the stamp.
+//! A caller whose write is acknowledged can therefore read it on this member. A client sends its
+//! writes to a member instead, and receives the responses from it (`client/backend/writes.rs`).
+//!
+//! ```text
+//! caller ── put ──► [ 7: waiting ] ── send ──► leader A ✗ fails
+//!                   [ 7: sent in term 3 ]
+//!        term 4     [ 7: waiting ] ── send ──► leader B ──► log ──► applied here ──► response
+//! ```
+//!
+//! Invariants:
+//! - The window contains one slot for each sequence number from `base` on. Each new stamp contains
+//!   `base` as its watermark: the state machine can forget all writes below it.
+//! - Every write ends at its deadline, at most [`MAX_WAIT`] after it arrived. Therefore `base`
+//!   advances even if the network or the leader fails.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+
+#[cfg(feature = "metrics")]
+use super::duration_histogram::DurationHistogram;
+use super::{AgentContext, AgentEvent, LeaseWrite, RequestId};
+use crate::base::time::Instant;
+use crate::error::{Error, ErrorKind};
+use crate::requests::Response;
+use crate::state_machine::{Command, CommandResponse, MAX_WINDOW, decode_command, set_header};
+
+/// The delay before a write is sent again grows by one interval per 4 KiB, up to 15 intervals.
+const BYTES_PER_RETRY_INTERVAL: usize = 4 << 10;
+const MAX_SIZE_FACTOR: u32 = 15;
+
+/// The maximum time for which a write stays pending, even if its caller's deadline is later.
+///
+/// Without this limit, one write could block others forever: the window has [`MAX_WINDOW`] slots
+/// and starts at the oldest pending write, and some deletions wait until earlier writes have ended.
+pub const MAX_WAIT: Duration = Duration::from_secs(3600);
+
+/// The part of the node, or the caller, that receives the response to a write.
+#[derive(Debug)]
+pub enum WriteOwner {
+    /// The node itself, which ignores the response.
+    Internal,
+    /// The node itself, which announces its boot.
+    Announcement,
+    /// The leader itself, which requests a change of the members.
+    MemberChange,
+    Caller(RequestId),
+    Lease(LeaseWrite),
+}
+
+impl WriteOwner {
+    /// Returns whether a caller waits for the write.
+    pub fn is_caller(&self) -> bool {
+        matches!(self, Self::Caller(_) | Self::Lease(LeaseWrite::Opening { .. }))
+    }
+}
+
+/// A write whose outcome is not known yet.
+#[derive(Debug)]
+pub struct PendingWrite {
+    pub owner: WriteOwner,
+    pub payload: Bytes,
+    pub deadline: Instant,
+    /// The route and the time of the last attempt. `None` if the write must be sent (again).
+    sent: Option<(u64, Instant)>,
+    /// The number of attempts that may have reached a log. If it is 0, the write was not applied.
+    pub attempts: u32,
+    /// The state machine has postponed the write until a large command or a change of the
+    /// members is complete. The write must then be sent again.
+    is_postponed: bool,
+    #[cfg(feature = "metrics")]
+    received_at: Instant,
+}
+
+impl PendingWrite {
+    pub fn is_sent_on(&self, route: u64) -> bool {
+        self.sent.is_some_and(|(sent_on, _)| sent_on == route)
+    }
+}
+
+/// The window of pending writes. See the module documentation.
+#[derive(Debug)]
+pub struct PendingWrites {
+    /// The sequence number of the first slot in `window`.
+    base: u64,
+    /// `None` for writes that have ended. The first slot is always pending.
+    window: VecDeque<Option<PendingWrite>>,
+    /// All writes before this position in `window` were sent on the current route.
+    next_unsent: usize,
+    /// The positions in `window` of the last batch. Writes between them may have been sent before.
+    last_batch: Vec<usize>,
+    /// Whether `window` may contain postponed writes.
+    has_postponed: bool,
+    /// The number of writes of callers that have failed before this member applied them.
+    pub failed: u64,
+    /// How long callers waited for the writes applied since the metrics were last published.
+    #[cfg(feature = "metrics")]
+    pub durations: DurationHistogram,
+}
+
+impl PendingWrites {
+    pub fn new() -> Self {
+        Self {
+            base: 1,
+            window: VecDeque::new(),
+            next_unsent: 0,
+            last_batch: Vec::new(),
+            has_postponed: false,
+            failed: 0,
+            #[cfg(feature = "metrics")]
+            durations: DurationHistogram::default(),
+        }
+    }
+
+    /// Frees the memory that a burst of writes has left.
+    pub fn shrink(&mut self, kept_slots: usize) {
+        self.window.shrink_to(kept_slots);
+    }
+
+    pub fn len(&self) -> usize {
+        self.window.len()
+    }
+
+    /// Returns the lowest sequence number that may be pending. All writes below it have ended.
+    pub fn oldest_sequence(&self) -> u64 {
+        self.base
+    }
+
+    pub fn next_sequence(&self) -> u64 {
+        self.base + self.window.len() as u64
+    }
+
+    /// Stamps a write and keeps it until its outcome is known, for at most [`MAX_WAIT`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the window is full. It has a slot for each write since the oldest pending one, up
+    /// to [`MAX_WINDOW`], because the state machine remembers no more writes than that.
+    pub fn push(
+        &mut self,
+        cx: &mut impl AgentContext,
+        owner: WriteOwner,
+        mut payload: BytesMut,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        if self.window.len() >= MAX_WINDOW {
+            let text = format!("too many writes since the oldest pending one (limit {MAX_WINDOW})");
+            return Err(Error::new(ErrorKind::Overloaded, text));
+        }
+        let deadline = deadline.min(cx.now().after(MAX_WAIT));
+        cx.add_deadline(deadline);
+        let sequence = self.next_sequence();
+        let watermark = self.base;
+        set_header(&mut payload, cx.format(), &cx.origin(sequence, watermark));
+        self.window.push_back(Some(PendingWrite {
+            owner,
+            payload: payload.freeze(),
+            deadline,
+            sent: None,
+            attempts: 0,
+            is_postponed: false,
+            #[cfg(feature = "metrics")]
+            received_at: cx.now(),
+        }));
+        Ok(())
+    }
+
+    /// Adds a write of the node itself. Returns false if the window is full.
+    pub fn push_internal(
+        &mut self,
+        cx: &mut impl AgentContext,
+        owner: WriteOwner,
+        payload: BytesMut,
+    ) -> bool {
+        let deadline = cx.now().after(cx.agent_settings().stall_timeout);
+        self.push(cx, owner, payload, deadline).is_ok()
+    }
+
+    /// Makes the next batch consider all writes again, because the route or its filter has changed.
+    pub fn rewind(&mut self) {
+        self.next_unsent = 0;
+    }
+
+    /// Returns the next unsent writes for the current route, of up to `max_bytes` in total.
+    ///
+    /// A larger write is returned alone. The result is empty if all pending writes have been sent.
+    /// `may_send` receives the position of a write in the window. A write for which it returns
+    /// false waits until the next [`rewind`](Self::rewind).
+    pub fn next_batch(
+        &mut self,
+        cx: &mut impl AgentContext,
+        max_bytes: usize,
+        mut may_send: impl FnMut(usize, &PendingWrite) -> bool,
+    ) -> Vec<Bytes> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let Some(route) = cx.route() else { return batch };
+        self.last_batch.clear();
+        while let Some(slot) = self.window.get_mut(self.next_unsent) {
+            if let Some(pending) =
+                slot.as_mut().filter(|it| !it.is_sent_on(route) && may_send(self.next_unsent, it))
+            {
+                bytes += pending.payload.len();
+                if !batch.is_empty() && bytes > max_bytes {
+                    break;
+                }
+                if pending.attempts > 0 {
+                    cx.count(match pending.sent {
+                        None => AgentEvent::RetryAfterTimeout,
+                        Some(_) => AgentEvent::RetryOnNewRoute,
+                    });
+                }
+                pending.sent = Some((route, cx.now()));
+                pending.attempts += 1;
+                batch.push(pending.payload.clone());
+                self.last_batch.push(self.next_unsent);
+            }
+            self.next_unsent += 1;
+        }
+        batch
+    }
+
+    /// Takes out the callers' writes that were not sent to this leader, and that do not fit.
+    pub fn refuse_unsent(
+        &mut self,
+        route: u64,
+        reason: &str,
+        fits: impl Fn(&Bytes) -> bool,
+    ) -> Vec<(WriteOwner, Response)> {
+        let is_refused = |pending: &mut PendingWrite| {
+            pending.owner.is_caller() && !pending.is_sent_on(route) && !fits(&pending.payload)
+        };
+        let unsent = self.window.iter_mut().skip(self.next_unsent);
+        let refused = unsent.filter_map(|slot| slot.take_if(is_refused)).map(|pending| {
+            let error = Error::full_disk(reason);
+            let is_unknown = pending.attempts > 0;
+            let error = if is_unknown { error.with_unknown_outcome() } else { error };
+            (pending.owner, Response::Failed(error))
+        });
+        let refused = refused.collect();
+        self.trim();
+        refused
+    }
+
+    /// Marks the writes of the last batch as unsent, because the log has rejected them.
+    pub fn on_batch_rejected(&mut self) {
+        for position in self.last_batch.drain(..) {
+            let pending = self.window[position].as_mut().expect("the write is still pending");
+            pending.sent = None;
+            pending.attempts = pending.attempts.checked_sub(1).expect("the write was sent");
+            self.next_unsent = self.next_unsent.min(position);
+        }
+    }
+
+    /// Marks writes as unsent if their last attempt may be lost, because no response has arrived.
+    ///
+    /// Only followers need this: a write in the leader's own log cannot be lost on the way.
+    pub fn expire_attempts(&mut self, cx: &impl AgentContext) {
+        self.resend(|pending| {
+            // Exponential backoff: more copies do not make a slow leader faster.
+            let factor = 1 << pending.attempts.saturating_sub(1).min(5);
+            // A large write takes long on a slow link, and each copy of it would enter the log.
+            let size_factor = u32::try_from(pending.payload.len() / BYTES_PER_RETRY_INTERVAL);
+            let size_factor = size_factor.unwrap_or(u32::MAX).clamp(1, MAX_SIZE_FACTOR);
+            let timeout = cx.agent_settings().retry_interval * factor * size_factor;
+            !pending.is_postponed
+                && pending.sent.is_some_and(|(_, sent_at)| cx.now().since(sent_at) >= timeout)
+        });
+    }
+
+    /// Marks postponed writes as unsent if the state machine now accepts them.
+    pub fn resume_postponed(&mut self, is_changing_members: bool) {
+        if !self.has_postponed {
+            return;
+        }
+        let mut has_postponed = false;
+        self.resend(|pending| {
+            let must_wait =
+                is_changing_members && Command::encoded_changes_members(&pending.payload);
+            has_postponed |= must_wait && pending.is_postponed;
+            !must_wait && std::mem::take(&mut pending.is_postponed)
+        });
+        self.has_postponed = has_postponed;
+    }
+
+    /// Marks the writes as unsent for which `must_resend` returns true.
+    fn resend(&mut self, mut must_resend: impl FnMut(&mut PendingWrite) -> bool) {
+        for (at, slot) in self.window.iter_mut().enumerate() {
+            if let Some(pending) = slot.as_mut()
+                && must_resend(pending)
+            {
+                pending.sent = None;
+                self.next_unsent = self.next_unsent.min(at);
+            }
+        }
+    }
+
+    /// Returns a pending write.
+    pub fn get(&self, sequence: u64) -> Option<&PendingWrite> {
+        self.window.get(usize::try_from(sequence.checked_sub(self.base)?).ok()?)?.as_ref()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &PendingWrite> {
+        self.window.iter().flatten()
+    }
+
+    /// Marks a write as unsent, because its last attempt has ended with an error.
+    ///
+    /// An attempt that is known not to be applied does not count.
+    pub fn retry(&mut self, sequence: u64, is_unknown: bool) {
+        let Some(pending) = self.slot(sequence).and_then(Option::as_mut) else { return };
+        if pending.sent.take().is_some() && !is_unknown {
+            pending.attempts -= 1;
+        }
+        self.rewind();
+    }
+
+    /// Fails a write with the error of its last attempt. An earlier attempt may have been applied.
+    pub fn on_refused(&mut self, sequence: u64, error: Error) -> Option<(WriteOwner, Response)> {
+        let pending = self.slot(sequence)?.take()?;
+        self.trim();
+        let error = if pending.attempts > 1 { error.with_unknown_outcome() } else { error };
+        Some((pending.owner, Response::Failed(error)))
+    }
+
+    /// Completes a write with the response of the state machine.
+    pub fn on_applied(
+        &mut self,
+        #[cfg_attr(not(feature = "metrics"), expect(unused_variables, reason = "for the metrics"))]
+        now: Instant,
+        sequence: u64,
+        command_response: CommandResponse,
+    ) -> Option<(WriteOwner, Response)> {
+        let slot = self.slot(sequence)?;
+        match command_response {
+            CommandResponse::Unfinished => return None,
+            CommandResponse::Postponed => {
+                // Do not decrease `attempts`: the network may have duplicated the write, and
+                // another copy may be applied later.
+                slot.as_mut()?.is_postponed = true;
+                self.has_postponed = true;
+                return None;
+            }
+            _ => {}
+        }
+        let pending = slot.take()?;
+        self.trim();
+        #[cfg(feature = "metrics")]
+        if pending.owner.is_caller() {
+            self.durations.record(now.since(pending.received_at));
+        }
+        Some((pending.owner, Response::Applied(command_response)))
+    }
+
+    /// Returns the deadline of a write, if it is pending.
+    pub fn deadline(&mut self, sequence: u64) -> Option<Instant> {
+        self.slot(sequence)?.as_ref().map(|pending| pending.deadline)
+    }
+
+    /// Completes the writes that an installed snapshot contains.
+    ///
+    /// `recorded_response` returns the response for a sequence number, if the snapshot has it.
+    pub fn on_snapshot_installed(
+        &mut self,
+        recorded_response: impl Fn(u64) -> Option<CommandResponse>,
+    ) -> Vec<(WriteOwner, Response)> {
+        let mut completed = Vec::new();
+        for (sequence, slot) in (self.base..).zip(&mut self.window) {
+            let Some(recorded) = recorded_response(sequence) else { continue };
+            let Some(PendingWrite { owner, payload, .. }) = slot.take() else { continue };
+            // The snapshot records what each write changed, but no previous values or read results.
+            let command = decode_command(payload).ok();
+            let rebuilt = command.and_then(|(_, command)| command.rebuild_response(recorded));
+            let response = rebuilt.map_or_else(
+                || {
+                    let text = "the write was applied, but its response is unknown: this member \
+                                installed a snapshot instead of the log entry";
+                    let error = Error::new(ErrorKind::Unavailable, text);
+                    Response::Failed(error.with_unknown_outcome())
+                },
+                Response::Applied,
+            );
+            completed.push((owner, response));
+        }
+        self.trim();
+        completed
+    }
+
+    /// Fails the writes whose deadline has passed.
+    pub fn expire(&mut self, cx: &mut impl AgentContext) -> Vec<(WriteOwner, Response)> {
+        self.fail(|pending| {
+            cx.has_passed(pending.deadline).then(|| timeout_error(cx, pending.attempts > 0))
+        })
+    }
+
+    /// Stamps the unsent writes of callers with the identity of a new member, and fails all others.
+    pub fn restamp(&mut self, cx: &impl AgentContext) -> Vec<(WriteOwner, Response)> {
+        let failed = self.fail(|pending| {
+            let text = "this node has become a new member meanwhile: retry";
+            let has_failed = pending.attempts > 0 || !pending.owner.is_caller();
+            has_failed.then(|| Error::new(ErrorKind::Unavailable, text))
+        });
+        for (sequence, slot) in (self.base..).zip(&mut self.window) {
+            let Some(pending) = slot else { continue };
+            let mut payload = BytesMut::from(std::mem::take(&mut pending.payload));
+            set_header(&mut payload, cx.format(), &cx.origin(sequence, self.base));
+            pending.payload = payload.freeze();
+        }
+        self.rewind();
+        failed
+    }
+
+    /// Fails the writes for which `error` returns an error.
+    pub fn fail(
+        &mut self,
+        mut error: impl FnMut(&PendingWrite) -> Option<Error>,
+    ) -> Vec<(WriteOwner, Response)> {
+        let mut failed = Vec::new();
+        for slot in &mut self.window {
+            if let Some(error) = slot.as_ref().and_then(&mut error)
+                && let Some(pending) = slot.take()
+            {
+                let error = if pending.attempts > 0 { error.with_unknown_outcome() } else { error };
+                failed.push((pending.owner, Response::Failed(error)));
+            }
+        }
+        self.trim();
+        failed
+    }
+
+    fn slot(&mut self, sequence: u64) -> Option<&mut Option<PendingWrite>> {
+        let at = usize::try_from(sequence.checked_sub(self.base)?).ok()?;
+        self.window.get_mut(at)
+    }
+
+    fn trim(&mut self) {
+        while let Some(None) = self.window.front() {
+            self.window.pop_front();
+            self.base += 1;
+            self.next_unsent = self.next_unsent.saturating_sub(1);
+        }
+        assert!(self.next_unsent <= self.window.len(), "the sent writes are in the window");
+    }
+}
+
+fn timeout_error(cx: &impl AgentContext, is_sent: bool) -> Error {
+    if is_sent {
+        let text = "the deadline passed before the write was confirmed: it may have been applied, \
+                    or may still be applied once";
+        return Error::new(ErrorKind::Timeout, text);
+    }
+    let reason = cx.unavailability();
+    let reason = reason.as_deref().unwrap_or("before the leader accepted it: use a longer timeout");
+    let text = format!("the write was not applied: its deadline passed {reason}");
+    Error::new(ErrorKind::Timeout, text)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,172 @@
+use super::*;
+use crate::base::ids::{NodeId, Revision};
+use crate::requests::tests::{AgentTestContext, context};
+
+fn at(ms: u64) -> Instant {
+    Instant::from_nanos(ms * 1_000_000)
+}
+
+fn payload() -> BytesMut {
+    Command::Compact { revision: Revision::new(1) }.encode()
+}
+
+/// Returns pending writes of callers. The first expires after 100 ms, and each other 1 ms later.
+fn pending_writes(count: u64) -> (PendingWrites, AgentTestContext) {
+    let mut writes = PendingWrites::new();
+    let mut cx = context();
+    for id in 0..count {
+        let owner = WriteOwner::Caller(RequestId(id));
+        writes.push(&mut cx, owner, payload(), at(100 + id)).unwrap();
+    }
+    (writes, cx)
+}
+
+fn next_sequences(writes: &mut PendingWrites, cx: &mut AgentTestContext) -> Vec<u64> {
+    let batch = writes.next_batch(cx, usize::MAX, |_, _| true);
+    batch.into_iter().map(|payload| decode_command(payload).unwrap().0.sequence).collect()
+}
+
+fn apply(writes: &mut PendingWrites, cx: &AgentTestContext, sequence: u64) -> bool {
+    writes.on_applied(cx.now, sequence, CommandResponse::Announced).is_some()
+}
+
+#[test]
+fn sends_each_write_once_to_each_leader() {
+    let (mut writes, mut cx) = pending_writes(3);
+    assert_eq!(next_sequences(&mut writes, &mut cx), [1, 2, 3]);
+    assert_eq!(next_sequences(&mut writes, &mut cx), [0; 0]);
+    assert!(apply(&mut writes, &cx, 2));
+    cx.route = 5;
+    writes.rewind();
+    assert_eq!(next_sequences(&mut writes, &mut cx), [1, 3]);
+}
+
+#[test]
+fn a_rejected_batch_is_sent_again_and_counts_as_unsent() {
+    let (mut writes, mut cx) = pending_writes(3);
+    assert_eq!(writes.next_batch(&mut cx, 1, |_, _| true).len(), 1);
+    writes.next_batch(&mut cx, usize::MAX, |_, _| true);
+    writes.on_batch_rejected();
+    cx.now = at(1000);
+    let expired = writes.expire(&mut cx);
+    let is_unknown = |(_, response): &(WriteOwner, Response)| match response {
+        Response::Failed(error) => error.is_unknown(),
+        other => panic!("{other:?}"),
+    };
+    let unknown: Vec<bool> = expired.iter().map(is_unknown).collect();
+    assert_eq!(unknown, [true, false, false], "INV-6: only the first write was sent to a log");
+}
+
+/// INV-6. A write that is sent again can be in one batch with new ones.
+#[test]
+fn a_rejected_batch_does_not_affect_the_sent_writes_between_its_own() {
+    for resent in 0..3 {
+        let (mut writes, mut cx) = pending_writes(3);
+        writes.next_batch(&mut cx, usize::MAX, |_, _| true);
+        writes.on_applied(cx.now, resent + 1, CommandResponse::Postponed);
+        writes.resume_postponed(false);
+        writes.push(&mut cx, WriteOwner::Caller(RequestId(3)), payload(), at(100)).unwrap();
+        assert_eq!(next_sequences(&mut writes, &mut cx), [resent + 1, 4]);
+        writes.on_batch_rejected();
+        let attempts = writes.window.iter().flatten().map(|pending| pending.attempts);
+        assert_eq!(Vec::from_iter(attempts), [1, 1, 1, 0]);
+        assert_eq!(next_sequences(&mut writes, &mut cx), [resent + 1, 4]);
+    }
+}
+
+#[test]
+fn a_lost_forward_is_sent_again_after_a_while() {
+    let (mut writes, mut cx) = pending_writes(2);
+    writes.next_batch(&mut cx, usize::MAX, |_, _| true);
+    let timeout = cx.agent_settings().retry_interval;
+    for (elapsed, expected) in [(timeout / 2, &[][..]), (timeout, &[1, 2])] {
+        cx.now = at(0).after(elapsed);
+        writes.expire_attempts(&cx);
+        assert_eq!(next_sequences(&mut writes, &mut cx), expected);
+    }
+}
+
+#[test]
+fn one_pending_write_limits_the_writes_after_it() {
+    let (mut writes, mut cx) = pending_writes(MAX_WINDOW as u64);
+    for sequence in 2..=MAX_WINDOW as u64 {
+        apply(&mut writes, &cx, sequence);
+    }
+    assert!(!writes.push_internal(&mut cx, WriteOwner::Internal, payload()));
+    apply(&mut writes, &cx, 1);
+    assert!(writes.push_internal(&mut cx, WriteOwner::Internal, payload()));
+}
+
+#[test]
+fn every_write_ends_after_the_maximum_wait() {
+    let (mut writes, mut cx) = pending_writes(0);
+    let far_deadline = at(0).after(Duration::MAX);
+    writes.push(&mut cx, WriteOwner::Caller(RequestId(1)), payload(), far_deadline).unwrap();
+    writes.push(&mut cx, WriteOwner::Internal, payload(), at(9)).unwrap();
+    writes.next_batch(&mut cx, usize::MAX, |_, _| true);
+    cx.now = at(9);
+    assert!(cx.start_expiry());
+    assert_eq!(writes.expire(&mut cx).len(), 1);
+    let pending = (writes.oldest_sequence(), writes.next_sequence());
+    assert_eq!(pending, (1, 3), "the first write is pending");
+    assert_eq!(cx.deadlines.earliest(), at(0).after(MAX_WAIT));
+    cx.now = cx.deadlines.earliest();
+    let expired = writes.expire(&mut cx);
+    let [(WriteOwner::Caller(RequestId(1)), Response::Failed(error))] = &expired[..] else {
+        panic!("{expired:?}")
+    };
+    assert!(error.is_timeout() && error.is_unknown(), "{error}");
+    assert_eq!((writes.oldest_sequence(), writes.next_sequence()), (3, 3));
+}
+
+/// INV-6. An attempt that a member has refused counts only if its outcome is unknown.
+#[test]
+fn a_refusal_is_unknown_after_an_attempt_that_may_be_applied() {
+    for is_unknown in [false, true] {
+        let (mut writes, mut cx) = pending_writes(1);
+        next_sequences(&mut writes, &mut cx);
+        writes.retry(1, is_unknown);
+        assert_eq!(next_sequences(&mut writes, &mut cx), [1]);
+        let refused = writes.on_refused(1, Error::invalid("refused"));
+        let Some((_, Response::Failed(error))) = refused else { panic!("{refused:?}") };
+        assert_eq!((error.is_unknown(), writes.len()), (is_unknown, 0));
+    }
+}
+
+/// BST-22, INV-6. The dedup window of the new member does not know the writes of the old one.
+#[test]
+fn a_new_member_sends_only_the_writes_of_callers_that_were_never_sent() {
+    let (mut writes, mut cx) = pending_writes(3);
+    assert!(writes.push_internal(&mut cx, WriteOwner::Announcement, payload()));
+    writes.push(&mut cx, WriteOwner::Caller(RequestId(4)), payload(), at(100)).unwrap();
+    // The first write is sent, and the log rejects the second one.
+    writes.next_batch(&mut cx, 1, |_, _| true);
+    writes.next_batch(&mut cx, 1, |_, _| true);
+    writes.on_batch_rejected();
+    cx.node = NodeId::new(5);
+
+    let failed = writes.restamp(&cx);
+    let [
+        (WriteOwner::Caller(RequestId(0)), Response::Failed(sent)),
+        (WriteOwner::Announcement, Response::Failed(internal)),
+    ] = &failed[..]
+    else {
+        panic!("{failed:?}")
+    };
+    assert!(sent.is_unavailable() && sent.is_unknown(), "{sent}");
+    assert!(!internal.is_unknown(), "{internal}");
+    let batch = writes.next_batch(&mut cx, usize::MAX, |_, _| true);
+    let batch: Vec<_> = batch.into_iter().map(|it| decode_command(it).unwrap()).collect();
+    let compact = Command::Compact { revision: Revision::new(1) };
+    assert_eq!(batch, [2, 3, 5].map(|it| (cx.origin(it, 2), compact.clone())));
+    assert!(apply(&mut writes, &cx, 2));
+}
+
+#[test]
+fn a_write_that_may_not_be_sent_waits_until_a_rewind() {
+    let (mut writes, mut cx) = pending_writes(3);
+    assert_eq!(writes.next_batch(&mut cx, usize::MAX, |position, _| position > 0).len(), 2);
+    assert_eq!(next_sequences(&mut writes, &mut cx), [0; 0]);
+    writes.rewind();
+    assert_eq!(next_sequences(&mut writes, &mut cx), [1]);
+}

@@ -1,0 +1,543 @@
+//! Changes of the members: one at a time, each in up to four log entries.
+//!
+//! ```text
+//!   1  request         any member, as a write    checked, and recorded as the pending change
+//!   2  configuration   the leader                only if the new voters have a quorum
+//!   3  end of a joint configuration              only if the change has several steps
+//!   4  finish          the leader                the response to the request
+//! ```
+//!
+//! A request is an ordinary write, so it is forwarded, repeated and applied at most once like every
+//! other one. The pending change is replicated, so a new leader continues it. If the change is not
+//! safe, the leader omits entries 2 and 3, and entry 4 contains the reason.
+//!
+//! The id of a member counts as removed only after entry 4. Each member that has entry 4 on its
+//! disk also knows there that the new configuration is committed. Until a quorum does, an election
+//! may need the vote of the member that leaves, so that member must not stop earlier.
+
+use super::{Member, MemberRejection, Membership};
+use crate::base::codec::impl_encode;
+use crate::base::entry::{ConfState, ConfStep};
+use crate::base::ids::{ClusterId, Incarnation, Index, NodeId};
+use crate::base::members::{MAX_LISTED_MEMBERS, MAX_MEMBERS, MAX_SECRETS, fits};
+use crate::state_machine::Origin;
+
+/// The maximum number of additional members that join at the same time. Each needs a snapshot.
+pub(super) const MAX_JOINING: usize = 2;
+
+/// A request to change the members. Repeating a request that has succeeded changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberChange {
+    Invite(InviteCommand),
+    /// Binds an invited member to the first data directory that uses its invitation.
+    Bind {
+        id: NodeId,
+        incarnation: Incarnation,
+        /// The name of the node. A member that was invited without a name gets it.
+        name: String,
+    },
+    /// Makes a learner a voter, and removes the member that it replaces.
+    Promote {
+        id: NodeId,
+    },
+    Demote {
+        id: NodeId,
+    },
+    Remove {
+        id: NodeId,
+    },
+    /// Removes a silent member, unless it votes.
+    Evict {
+        id: NodeId,
+    },
+    /// Removes a member at its own request. Like an evicted member, its replica may return.
+    Leave {
+        id: NodeId,
+    },
+    /// Sets the number of voters.
+    SetVoters {
+        count: usize,
+    },
+    /// Removes a member that has not used the invitation of this index.
+    Expire {
+        id: NodeId,
+        invited_at: Index,
+    },
+    /// Changes an address, after the member has responded at the new one.
+    Move {
+        id: NodeId,
+        address: String,
+    },
+    /// Changes nothing, but succeeds only if the voters have a quorum without this member.
+    CheckStop {
+        id: NodeId,
+    },
+    /// Changes an address without a trial, if it is still `old`.
+    SwapAddress {
+        id: NodeId,
+        old: String,
+        new: String,
+    },
+    /// The choice of the leader: promotes learners, and makes voters standbys, in one change.
+    ///
+    /// It has no effect if the list no longer has the `version` for which the leader has chosen.
+    MoveVotes {
+        version: Index,
+        promoted: Vec<NodeId>,
+        demoted: Vec<NodeId>,
+    },
+    /// Records that a learner has caught up, and that the cluster does not need its vote.
+    MarkStandby {
+        id: NodeId,
+    },
+}
+
+impl_encode!(enum MemberChange {
+    1: Invite(invite),
+    2: Bind { id, incarnation, name },
+    3: Promote { id },
+    4: Demote { id },
+    5: Remove { id },
+    6: Expire { id, invited_at },
+    7: Move { id, address },
+    8: CheckStop { id },
+    9: Evict { id },
+    10: Leave { id },
+    11: SetVoters { count },
+    12: SwapAddress { id, old, new },
+    13: MoveVotes { version, promoted, demoted },
+    14: MarkStandby { id },
+});
+
+/// Adds a learner with a new id.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InviteCommand {
+    /// Empty if the member gets its name when it starts.
+    pub name: String,
+    pub address: String,
+    pub replaces: Option<NodeId>,
+    pub stays_learner: bool,
+    /// The id that a searching node proposes, and the directory that it will create.
+    pub joining: Option<(NodeId, Incarnation)>,
+}
+
+impl_encode!(struct InviteCommand { name, address, replaces, stays_learner, joining });
+
+impl MemberChange {
+    /// Returns whether its fields are within their limits.
+    pub fn is_valid(&self) -> bool {
+        match self {
+            Self::Invite(invite) => fits(&invite.name, &invite.address),
+            Self::Bind { name, .. } => fits(name, ""),
+            Self::Move { address, .. } => fits("", address),
+            Self::SwapAddress { old, new, .. } => fits("", old) && fits("", new),
+            Self::SetVoters { count } => (1..=MAX_MEMBERS).contains(count),
+            Self::MoveVotes { promoted, demoted, .. } => {
+                [promoted, demoted].iter().all(|ids| ids.is_sorted_by(|a, b| a < b))
+            }
+            _ => true,
+        }
+    }
+
+    /// Returns the learners that become voters.
+    pub fn promoted(&self) -> &[NodeId] {
+        match self {
+            Self::Promote { id } => std::slice::from_ref(id),
+            Self::MoveVotes { promoted, .. } => promoted,
+            _ => &[],
+        }
+    }
+
+    /// Returns the voters that become standbys.
+    pub fn demoted(&self) -> &[NodeId] {
+        if let Self::MoveVotes { demoted, .. } = self { demoted } else { &[] }
+    }
+}
+
+/// A request that was accepted, and that the leader carries out or refuses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingChange {
+    pub(in crate::state_machine) origin: Origin,
+    pub requested_at: Index,
+    pub change: MemberChange,
+    /// The member that the request concerns. For an invitation, this is the new member.
+    pub member: NodeId,
+    /// The change of the configuration that is still needed.
+    pub steps: Vec<ConfStep>,
+    /// Whether the configuration has changed. The request can then no longer be refused.
+    pub is_configured: bool,
+    /// The new member, until the configuration contains it.
+    pub(super) invited: Option<Member>,
+}
+
+impl_encode!(struct PendingChange {
+    origin, requested_at, change, member, steps, is_configured, invited
+});
+
+impl PendingChange {
+    /// Returns the voters after the change.
+    pub fn voters(&self, conf: &ConfState) -> Vec<NodeId> {
+        let mut voters = conf.voters.clone();
+        for step in &self.steps {
+            let (ConfStep::Voter(id) | ConfStep::Learner(id) | ConfStep::Remove(id)) = *step;
+            voters.retain(|voter| *voter != id);
+            voters.extend(matches!(step, ConfStep::Voter(_)).then_some(id));
+        }
+        voters
+    }
+}
+
+/// What a request needs.
+enum ChangePlan {
+    /// Nothing: the request for this member is fulfilled.
+    Done(NodeId),
+    /// A check by the leader, and then these steps, for this member.
+    Steps(NodeId, Vec<ConfStep>),
+    /// These steps, which add this member.
+    Invite(Member, Vec<ConfStep>),
+}
+
+impl Membership {
+    /// Checks the request in the entry at `index`. No other change may be pending.
+    ///
+    /// Returns the member that the request concerns, or `None` if the change is pending now.
+    pub(in crate::state_machine) fn request(
+        &mut self,
+        origin: &Origin,
+        change: MemberChange,
+        cluster: ClusterId,
+        index: Index,
+    ) -> Result<Option<NodeId>, MemberRejection> {
+        assert!(self.pending.is_none(), "the members change one request at a time");
+        let (member, steps, invited) = match self.plan(&change, cluster, index)? {
+            ChangePlan::Done(id) => return Ok(Some(id)),
+            ChangePlan::Steps(id, steps) => (id, steps, None),
+            ChangePlan::Invite(member, steps) => (member.id, steps, Some(member)),
+        };
+        self.pending = Some(PendingChange {
+            origin: *origin,
+            requested_at: index,
+            change,
+            member,
+            steps,
+            is_configured: false,
+            invited,
+        });
+        Ok(None)
+    }
+
+    /// Returns why the request would be rejected now.
+    pub fn check(&self, change: &MemberChange) -> Result<(), MemberRejection> {
+        self.clone().plan(change, ClusterId::default(), self.version).map(drop)
+    }
+
+    /// Ends the change that was requested at `requested_at`, if it is the pending one.
+    ///
+    /// Returns the origin of the request, and its result. A removal adds `secret` to the secrets.
+    pub(in crate::state_machine) fn finish(
+        &mut self,
+        requested_at: Index,
+        refusal: Option<MemberRejection>,
+        secret: u64,
+        conf: &ConfState,
+        index: Index,
+    ) -> Option<(Origin, Result<NodeId, MemberRejection>)> {
+        let pending = self.pending.take_if(|pending| pending.requested_at == requested_at)?;
+        if let Some(refusal) = refusal {
+            return Some((pending.origin, Err(refusal)));
+        }
+        if !matches!(pending.change, MemberChange::CheckStop { .. }) {
+            self.version = index;
+        }
+        let is_member = |id: &NodeId| conf.contains(*id);
+        let is_temporary =
+            matches!(pending.change, MemberChange::Evict { .. } | MemberChange::Leave { .. });
+        match (pending.change, self.by_id.get_mut(&pending.member)) {
+            (MemberChange::Move { address, .. }, Some(member)) => member.address = address,
+            (MemberChange::Demote { .. }, Some(member)) => member.stays_learner = true,
+            (MemberChange::Promote { .. }, Some(member)) => {
+                member.stays_learner = false;
+                member.promoted_at = index;
+            }
+            _ => {}
+        }
+        let gone: Vec<_> = self.by_id.values().filter(|it| !is_member(&it.id)).cloned().collect();
+        self.by_id.retain(|id, _| is_member(id));
+        if !gone.is_empty() {
+            self.secrets.push(secret);
+            self.secrets.drain(..self.secrets.len().saturating_sub(MAX_SECRETS));
+        }
+        for member in gone {
+            let is_displaced = self.iter().any(|it| it.has_joined_itself && it.name == member.name);
+            self.removed.insert(member.id, is_temporary || is_displaced);
+        }
+        for member in self.by_id.values_mut() {
+            member.replaces = member.replaces.filter(is_member);
+        }
+        Some((pending.origin, Ok(pending.member)))
+    }
+
+    fn plan(
+        &mut self,
+        change: &MemberChange,
+        cluster: ClusterId,
+        index: Index,
+    ) -> Result<ChangePlan, MemberRejection> {
+        let id = match *change {
+            MemberChange::Invite(ref invite) => return self.plan_invite(invite, cluster, index),
+            MemberChange::SetVoters { count } => {
+                self.set_target_voters(count, index);
+                return Ok(ChangePlan::Done(NodeId::default()));
+            }
+            MemberChange::SwapAddress { id, ref old, ref new } => {
+                return self.swap_address(id, old, new, index);
+            }
+            MemberChange::MoveVotes { version, ref promoted, ref demoted } => {
+                return Ok(self.plan_votes(version, promoted, demoted));
+            }
+            MemberChange::Remove { id } if self.is_removed(id) => {
+                self.removed.insert(id, false);
+                return Ok(ChangePlan::Done(id));
+            }
+            MemberChange::Bind { id, .. }
+            | MemberChange::Promote { id }
+            | MemberChange::MarkStandby { id }
+            | MemberChange::Demote { id }
+            | MemberChange::Remove { id }
+            | MemberChange::Evict { id }
+            | MemberChange::Leave { id }
+            | MemberChange::Expire { id, .. }
+            | MemberChange::Move { id, .. }
+            | MemberChange::CheckStop { id } => id,
+        };
+        if let MemberChange::Bind { name, .. } = change {
+            self.check_name(id, name)?;
+        }
+        let steps = self.plan_steps(change, id, index)?;
+        Ok(steps.map_or(ChangePlan::Done(id), |steps| ChangePlan::Steps(id, steps)))
+    }
+
+    fn plan_votes(&self, version: Index, promoted: &[NodeId], demoted: &[NodeId]) -> ChangePlan {
+        let is_valid = version == self.version
+            && promoted.iter().all(|id| self.get(*id).is_some_and(Member::is_candidate))
+            && demoted.iter().all(|id| self.get(*id).is_some_and(|member| !member.learner))
+            && (demoted.len() < self.voter_count() || (demoted.len(), promoted.len()) == (1, 1));
+        match promoted.first().or(demoted.first()) {
+            Some(&id) if is_valid => ChangePlan::Steps(id, self.vote_steps(promoted, demoted)),
+            _ => ChangePlan::Done(NodeId::default()),
+        }
+    }
+
+    /// Returns the steps that move votes, and that remove the members that the new voters replace.
+    ///
+    /// The only voter is the leader, and keeps its vote until it can transfer its leadership.
+    fn vote_steps(&self, promoted: &[NodeId], demoted: &[NodeId]) -> Vec<ConfStep> {
+        let may_go = |id: &NodeId| self.iter().any(|other| !other.learner && other.id != *id);
+        let replaced = promoted.iter().filter_map(|id| self.get(*id)?.replaces);
+        let removals = replaced.filter(may_go).map(ConfStep::Remove);
+        let demotions = demoted.iter().copied().filter(may_go).map(ConfStep::Learner);
+        promoted.iter().copied().map(ConfStep::Voter).chain(demotions).chain(removals).collect()
+    }
+
+    fn swap_address(
+        &mut self,
+        id: NodeId,
+        old: &str,
+        new: &str,
+        index: Index,
+    ) -> Result<ChangePlan, MemberRejection> {
+        if self.get(id).ok_or(MemberRejection::NotFound(id))?.address == old && old != new {
+            self.check_address(id, new)?;
+            if let Some(member) = self.by_id.get_mut(&id) {
+                new.clone_into(&mut member.address);
+            }
+            self.version = index;
+        }
+        Ok(ChangePlan::Done(id))
+    }
+
+    /// Returns the steps of a change of the member `id`, or `None` if it is complete.
+    fn plan_steps(
+        &mut self,
+        change: &MemberChange,
+        id: NodeId,
+        index: Index,
+    ) -> Result<Option<Vec<ConfStep>>, MemberRejection> {
+        let voters: Vec<_> = self.iter().filter(|it| !it.learner).map(|it| it.id).collect();
+        let member = self.by_id.get_mut(&id).ok_or(MemberRejection::NotFound(id))?;
+        Ok(match *change {
+            MemberChange::Demote { .. }
+            | MemberChange::Remove { .. }
+            | MemberChange::Evict { .. }
+            | MemberChange::Leave { .. }
+            | MemberChange::CheckStop { .. }
+                if voters == [id] =>
+            {
+                return Err(MemberRejection::LastVoter(member.name.clone()));
+            }
+            MemberChange::Bind { incarnation, ref name, .. } if member.incarnation.is_none() => {
+                if member.name.is_empty() {
+                    member.name.clone_from(name);
+                }
+                member.incarnation = Some(incarnation);
+                self.version = index;
+                None
+            }
+            MemberChange::Promote { .. } if member.learner && member.candidacy.never_votes => {
+                return Err(MemberRejection::NeverVotes(member.name.clone()));
+            }
+            MemberChange::Promote { .. } if member.learner => Some(self.vote_steps(&[id], &[])),
+            MemberChange::MarkStandby { .. }
+                if member.is_joining() && member.incarnation.is_some() =>
+            {
+                member.is_standby = true;
+                self.version = index;
+                None
+            }
+            MemberChange::Demote { .. } if member.learner => {
+                if !std::mem::replace(&mut member.stays_learner, true) {
+                    member.is_standby = false;
+                    self.version = index;
+                }
+                None
+            }
+            MemberChange::Demote { .. } => Some(vec![ConfStep::Learner(id)]),
+            MemberChange::Evict { .. } if !member.learner => None,
+            MemberChange::Remove { .. }
+            | MemberChange::Evict { .. }
+            | MemberChange::Leave { .. } => Some(vec![ConfStep::Remove(id)]),
+            MemberChange::Expire { invited_at, .. } => {
+                let is_unused = member.incarnation.is_none() && member.invited_at == invited_at;
+                is_unused.then(|| vec![ConfStep::Remove(id)])
+            }
+            MemberChange::Move { ref address, .. } if *address != member.address => {
+                self.check_address(id, address)?;
+                Some(Vec::new())
+            }
+            MemberChange::CheckStop { .. } if !member.learner => Some(Vec::new()),
+            _ => None,
+        })
+    }
+
+    fn plan_invite(
+        &mut self,
+        invite: &InviteCommand,
+        cluster: ClusterId,
+        index: Index,
+    ) -> Result<ChangePlan, MemberRejection> {
+        let earlier = self.iter().find(|it| self.is_result_of(invite, it)).map(|it| it.id);
+        if let Some(id) = earlier {
+            if let Some(member) = self.by_id.get_mut(&id) {
+                // The time of an unused invitation starts again.
+                member.invited_at = member.incarnation.map_or(index, |_| member.invited_at);
+            }
+            return Ok(ChangePlan::Done(id));
+        }
+        let replaced = invite.replaces.map(|id| self.get(id).ok_or(MemberRejection::NotFound(id)));
+        let replaced = replaced.transpose()?;
+        // The ids look random, so that a typing error names no member.
+        let derived = (cluster.get() ^ index.get()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let new = Member {
+            id: self.unused_id(invite.joining.map_or(derived, |(id, _)| id.get())),
+            name: invite.name.clone(),
+            address: invite.address.clone(),
+            incarnation: invite.joining.map(|(_, incarnation)| incarnation),
+            learner: true,
+            has_joined_itself: invite.joining.is_some(),
+            has_predecessor: replaced.is_some_and(|it| it.name == invite.name),
+            invited_at: index,
+            // The replacement of a learner continues where that learner has stopped.
+            stays_learner: replaced.map_or(invite.stays_learner, |it| it.stays_learner),
+            replaces: replaced.and_then(|it| if it.learner { it.replaces } else { Some(it.id) }),
+            ..Member::default()
+        };
+        // Learners do not count for the quorum, so they leave at once: the replaced one, and an
+        // earlier replacement of the same voter.
+        let (dropped, kept): (Vec<_>, Vec<_>) = self.iter().partition(|it| {
+            let is_rival = it.replaces.is_some() && it.replaces == new.replaces;
+            it.learner && (Some(it.id) == invite.replaces || is_rival)
+        });
+        check_room(&new, &kept, invite.replaces.is_some())?;
+        let removals = dropped.iter().map(|member| ConfStep::Remove(member.id));
+        let steps = [ConfStep::Learner(new.id)].into_iter().chain(removals).collect();
+        Ok(ChangePlan::Invite(new, steps))
+    }
+
+    /// Returns whether an earlier request that was equal to `invite` has added this member.
+    fn is_result_of(&self, invite: &InviteCommand, member: &Member) -> bool {
+        (&member.name, &member.address) == (&invite.name, &invite.address)
+            && match (invite.joining, invite.replaces) {
+                (Some((_, incarnation)), _) => member.incarnation == Some(incarnation),
+                (None, Some(old)) => member.replaces == Some(old) || self.is_removed(old),
+                (None, None) => {
+                    (member.incarnation, member.replaces) == (None, None)
+                        && member.stays_learner == invite.stays_learner
+                }
+            }
+    }
+
+    /// Returns the first id from `id` on that no member has ever had.
+    fn unused_id(&self, mut id: u64) -> NodeId {
+        while id == 0 || self.get(NodeId::new(id)).is_some() || self.is_removed(NodeId::new(id)) {
+            id = id.wrapping_add(1);
+        }
+        NodeId::new(id)
+    }
+
+    /// Fails if the member `id` has no name yet, and another member has this one.
+    fn check_name(&self, id: NodeId, name: &str) -> Result<(), MemberRejection> {
+        let is_unnamed = self.get(id).is_some_and(|member| member.name.is_empty());
+        match self.iter().find(|other| is_unnamed && other.id != id && other.name == name) {
+            Some(other) => Err(MemberRejection::NameInUse { id: other.id, name: name.to_owned() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if the member `id` cannot move to an address, because another one has or awaits it.
+    fn check_address(&self, id: NodeId, address: &str) -> Result<(), MemberRejection> {
+        let own = self.get(id);
+        let invited = self.pending.iter().flat_map(|pending| &pending.invited);
+        let moving = self.pending.as_ref().and_then(|pending| match &pending.change {
+            MemberChange::Move { id, address: awaited } if awaited == address => Some(*id),
+            _ => None,
+        });
+        let holder = self.iter().chain(invited).find(|other| {
+            let is_replacement =
+                other.replaces == Some(id) || own.is_some_and(|own| own.replaces == Some(other.id));
+            let has_address = other.address == address || moving == Some(other.id);
+            other.id != id && has_address && !is_replacement
+        });
+        holder.map_or(Ok(()), |holder| Err(address_in_use(holder, address)))
+    }
+}
+
+/// Fails if a new member does not fit beside the `others`.
+fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), MemberRejection> {
+    for other in others.iter().filter(|other| Some(other.id) != new.replaces) {
+        if other.name == new.name && !new.name.is_empty() {
+            return Err(MemberRejection::NameInUse { id: other.id, name: new.name.clone() });
+        }
+        // A running node proves that it has the address now. An invitation needs it to be unique.
+        if other.address == new.address && !new.has_joined_itself {
+            return Err(address_in_use(other, &new.address));
+        }
+    }
+    let limit = if replaces { MAX_LISTED_MEMBERS } else { MAX_MEMBERS };
+    if others.len() >= limit {
+        return Err(MemberRejection::TooManyMembers(limit));
+    }
+    // For a searching node, the leader has counted only the joiners that respond.
+    if replaces || new.has_joined_itself { Ok(()) } else { check_joining(others.iter().copied()) }
+}
+
+/// Fails if these members occupy all slots of joiners.
+pub fn check_joining<'a>(members: impl Iterator<Item = &'a Member>) -> Result<(), MemberRejection> {
+    let name = |it: &Member| if it.name.is_empty() { &it.address } else { &it.name }.clone();
+    let names: Vec<_> = members.filter(|member| member.is_joining()).map(name).collect();
+    if names.len() < MAX_JOINING { Ok(()) } else { Err(MemberRejection::TooManyJoining(names)) }
+}
+
+fn address_in_use(holder: &Member, address: &str) -> MemberRejection {
+    let name = if holder.name.is_empty() { holder.id.to_string() } else { holder.name.clone() };
+    MemberRejection::AddressInUse { name, address: address.to_owned() }
+}

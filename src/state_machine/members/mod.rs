@@ -1,0 +1,346 @@
+//! The members of the cluster, and the data directory that each one is bound to.
+//!
+//! ```text
+//!   founder ──────────────────────────────► voter ──────► removed, for ever
+//!                                           ▲   │            ▲
+//!   invited ── bound to a directory ──► learner ◄┘ ──────────┘
+//! ```
+//!
+//! Consensus decides which members vote, and this list follows it. `change.rs` describes how the
+//! two change together.
+//!
+//! Invariants:
+//! - The list contains every member of the configuration. A member that has left the configuration
+//!   stays in the list until its change is finished.
+//! - No id is used twice: the ids of removed members are part of the state.
+//! - Two members have the same name only if one of them replaces the other, or is leaving.
+//!   Addresses can repeat: a member may start at the address that is still recorded for another.
+//! - A cluster opens when a majority of its target number of voters vote, and never closes. No
+//!   two clusters that share this number of replicas can therefore both open.
+
+mod apply;
+mod change;
+mod rejection;
+
+pub use self::change::{InviteCommand, MemberChange, PendingChange, check_joining};
+pub use self::rejection::MemberRejection;
+use super::command_response::Rejection;
+use super::{Genesis, Origin};
+use crate::base::codec::impl_encode;
+use crate::base::entry::{ConfState, ConfStep};
+use crate::base::format::{Format, FormatRange};
+use crate::base::ids::{BootId, Incarnation, Index, NodeId};
+use crate::base::members::{ClusterView, ViewMember, fits};
+use crate::base::vec_map::VecMap;
+
+/// A member of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Member {
+    /// Never 0.
+    pub id: NodeId,
+    /// Empty until the member is bound, if it was invited without a name.
+    pub name: String,
+    /// Only the application's transport interprets it.
+    pub address: String,
+    /// The data directory that this id is bound to. Once set, it never changes: a member with
+    /// another directory has lost its disk and the votes on it, so it could vote twice in one term.
+    pub incarnation: Option<Incarnation>,
+    /// Whether the member does not vote.
+    pub learner: bool,
+    /// The newest boot that the member has announced.
+    pub boot: BootId,
+    /// The version of the library in that boot. Empty before the first announcement.
+    pub version: String,
+    /// The formats to which it has agreed in that boot.
+    pub formats: Option<FormatRange>,
+    /// The index of its newest invitation. 0 for a founder, and for the seeds that it has invited.
+    pub invited_at: Index,
+    /// Whether the leader must not promote this learner by itself.
+    pub stays_learner: bool,
+    /// The member that leaves when this one becomes a voter.
+    pub replaces: Option<NodeId>,
+    /// Whether its node has asked to join, without an invitation.
+    pub has_joined_itself: bool,
+    /// Whether it has taken the place of a member with its name.
+    pub has_predecessor: bool,
+    /// Whether this learner has caught up or has voted, and the autopilot keeps it in reserve.
+    pub is_standby: bool,
+    /// The index at which a caller has last promoted it, or 0.
+    pub promoted_at: Index,
+    pub candidacy: Candidacy,
+}
+
+impl_encode!(struct Member {
+    id, name, address, incarnation, learner, boot, version, formats, invited_at, stays_learner,
+    replaces, has_joined_itself, has_predecessor, is_standby, promoted_at, candidacy
+});
+
+/// What a member says about its own vote.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Candidacy {
+    pub zone: Option<String>,
+    pub never_votes: bool,
+    /// Whether its node is closing, or has closed.
+    pub is_closing: bool,
+}
+
+impl_encode!(struct Candidacy { zone, never_votes, is_closing });
+
+impl Candidacy {
+    pub fn is_willing(&self) -> bool {
+        !self.never_votes && !self.is_closing
+    }
+}
+
+/// What a member writes into the log when it has opened its data directory, and when it closes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Announcement {
+    /// The address from its configuration, if that sets one.
+    pub address: Option<String>,
+    /// The version of the library.
+    pub version: String,
+    /// The formats to which the member agrees.
+    pub formats: FormatRange,
+    pub candidacy: Candidacy,
+}
+
+impl_encode!(struct Announcement { address, version, formats, candidacy });
+
+impl Announcement {
+    pub(super) fn is_valid(&self) -> bool {
+        fits(&self.version, self.address.as_deref().unwrap_or_default())
+            && fits(self.candidacy.zone.as_deref().unwrap_or_default(), "")
+    }
+}
+
+impl Member {
+    /// Returns whether the member occupies one of the few slots of members that join.
+    pub fn is_joining(&self) -> bool {
+        self.learner
+            && !self.is_standby
+            && self.replaces.is_none()
+            && (!self.stays_learner || self.incarnation.is_none())
+    }
+
+    /// Returns whether the autopilot may remove this member if it is silent.
+    ///
+    /// A lasting learner stays, because its replica would return as a candidate for a vote.
+    pub fn is_evictable(&self) -> bool {
+        self.learner && !self.stays_learner && self.incarnation.is_some()
+    }
+
+    /// Returns whether the leader may promote this learner.
+    pub fn is_candidate(&self) -> bool {
+        let has_announced = self.formats.is_some();
+        self.learner && !self.stays_learner && has_announced && self.candidacy.is_willing()
+    }
+}
+
+/// The members by id, the same on all members that applied the same entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Membership {
+    by_id: VecMap<NodeId, Member>,
+    /// The index of the last entry that changed the list. A snapshot does not change it.
+    version: Index,
+    /// The number of voters that the autopilot keeps.
+    target_voters: usize,
+    /// Whether the cluster accepts requests.
+    is_open: bool,
+    /// The ids of all removed members, and whether each one may return as a new member by itself.
+    removed: VecMap<NodeId, bool>,
+    /// See [`ClusterView::secrets`].
+    secrets: Vec<u64>,
+    /// The change that is in progress. There is at most one.
+    pending: Option<PendingChange>,
+}
+
+impl_encode!(struct Membership {
+    by_id, version, target_voters, is_open, removed, secrets, pending
+});
+
+impl Membership {
+    pub fn new(members: impl IntoIterator<Item = Member>) -> Self {
+        let by_id = members.into_iter().map(|member| (member.id, member)).collect();
+        Self { by_id, ..Self::default() }
+    }
+
+    pub(crate) fn from_genesis(genesis: &Genesis) -> Self {
+        let Genesis { members, metadata, target_voters, secret, .. } = genesis;
+        let mut new = Self {
+            version: metadata.index,
+            target_voters: *target_voters,
+            secrets: members.first().map(|_| *secret).into_iter().collect(),
+            ..Self::new(members.iter().cloned())
+        };
+        new.open_if_complete();
+        new
+    }
+
+    pub(crate) fn set_target_voters(&mut self, count: usize, index: Index) {
+        if std::mem::replace(&mut self.target_voters, count) != count {
+            self.version = index;
+        }
+        self.open_if_complete();
+    }
+
+    fn open_if_complete(&mut self) {
+        self.is_open |= self.voter_count() > self.target_voters / 2;
+    }
+
+    /// Returns the list without the secrets, and without what a node could derive them from.
+    pub(super) fn without_secrets(&self) -> Self {
+        let anonymous = |member: &Member| Member {
+            incarnation: None,
+            boot: BootId::default(),
+            ..member.clone()
+        };
+        Self::new(self.by_id.values().map(anonymous))
+    }
+
+    /// Binds a member to a data directory.
+    ///
+    /// Binding the same directory again changes nothing. Any other directory is always rejected.
+    pub(super) fn bind(&mut self, id: NodeId, incarnation: Incarnation) -> Result<(), Rejection> {
+        let member = self.by_id.get_mut(&id).ok_or(Rejection::NotMember(id))?;
+        match member.incarnation {
+            Some(bound) if bound != incarnation => {
+                Err(Rejection::IncarnationMismatch { node: id, bound })
+            }
+            _ => {
+                member.incarnation = Some(incarnation);
+                Ok(())
+            }
+        }
+    }
+
+    /// Records a boot of a member, or that this boot is closing.
+    pub(super) fn announce(&mut self, origin: &Origin, announced: Announcement, index: Index) {
+        let Some(member) = self.by_id.get_mut(&origin.node) else { return };
+        let Announcement { address, version, formats, mut candidacy } = announced;
+        // The two announcements of one boot can enter the log in any order.
+        candidacy.is_closing |= member.candidacy.is_closing && member.boot == origin.boot;
+        let address = address.unwrap_or_else(|| member.address.clone());
+        let new = Member { address, version, formats: Some(formats), candidacy, ..member.clone() };
+        // The return of a standby outdates the last report of the leader.
+        if new != *member || member.is_standby {
+            self.version = index;
+        }
+        *member = Member { boot: origin.boot, ..new };
+    }
+
+    /// Follows a new configuration. Members that are not in it stay until their change is finished.
+    pub(super) fn apply_conf(&mut self, conf: &ConfState, index: Index) {
+        if let Some(pending) = &mut self.pending {
+            // The only voter gives up its vote in a second step.
+            let kept = pending.change.demoted().iter().filter(|id| conf.voters.contains(id));
+            pending.steps = kept.copied().map(ConfStep::Learner).collect();
+            pending.is_configured = pending.steps.is_empty();
+            if let Some(member) = pending.invited.take() {
+                self.by_id.insert(member.id, member);
+            }
+        }
+        for id in conf.members() {
+            self.by_id.get_or_insert_with(id, || Member { id, ..Member::default() });
+        }
+        let demoted = self.pending.as_ref().map(|it| it.change.demoted()).unwrap_or_default();
+        for member in self.by_id.values_mut() {
+            member.learner = !conf.is_voter(member.id);
+            member.is_standby = conf.learners.contains(&member.id)
+                && (member.is_standby || demoted.contains(&member.id));
+        }
+        self.open_if_complete();
+        self.version = index;
+    }
+
+    pub fn get(&self, id: NodeId) -> Option<&Member> {
+        self.by_id.get(&id)
+    }
+
+    /// Returns the members in ascending order of their ids.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Member> + Clone {
+        self.by_id.values()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// Returns whether this is the list of a member that has no state yet.
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    /// Returns whether a member votes in place of no other, or is a standby or a lasting learner.
+    pub fn has_final_role(&self, member: &Member) -> bool {
+        let is_promoted =
+            self.pending().is_some_and(|it| it.change.promoted().contains(&member.id));
+        let is_final = if member.learner {
+            member.stays_learner || (member.is_standby && !member.candidacy.is_closing)
+        } else {
+            member.replaces.is_none()
+        };
+        is_final && member.incarnation.is_some() && !is_promoted
+    }
+
+    /// Returns whether a member is neither closing nor set never to vote.
+    pub fn is_willing(&self, id: NodeId) -> bool {
+        self.get(id).is_some_and(|member| member.candidacy.is_willing())
+    }
+
+    pub fn voter_count(&self) -> usize {
+        self.iter().filter(|member| !member.learner).count()
+    }
+
+    /// Returns whether all members that have a directory have agreed to a format, and none joins.
+    pub fn agree_to(&self, format: Format) -> bool {
+        let mut bound = self.iter().filter(|member| member.incarnation.is_some());
+        self.pending.is_none() && bound.all(|it| it.formats.is_some_and(|it| it.contains(format)))
+    }
+
+    pub fn target_voters(&self) -> usize {
+        self.target_voters
+    }
+
+    pub fn version(&self) -> Index {
+        self.version
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.is_open
+    }
+
+    pub fn is_removed(&self, id: NodeId) -> bool {
+        self.removed.contains_key(&id)
+    }
+
+    /// Returns whether the replica of a removed member may join again without an operator.
+    pub fn may_return(&self, id: NodeId) -> bool {
+        self.removed.get(&id) == Some(&true)
+    }
+
+    pub fn pending(&self) -> Option<&PendingChange> {
+        self.pending.as_ref()
+    }
+
+    pub fn view(&self) -> ClusterView {
+        let members = self.iter().map(|member| ViewMember {
+            id: member.id,
+            name: member.name.clone(),
+            address: member.address.clone(),
+            incarnation: member.incarnation,
+            is_voter: !member.learner,
+            has_predecessor: member.has_predecessor,
+        });
+        let secrets = self.secrets.clone();
+        ClusterView { version: self.version, secrets, members: members.collect() }
+    }
+
+    /// Returns whether the list contains all members of the configuration, with their roles.
+    pub(super) fn matches(&self, conf: &ConfState) -> bool {
+        conf.members().all(|id| self.by_id.contains_key(&id))
+            && self.by_id.iter().all(|(id, it)| *id == it.id && it.learner != conf.is_voter(*id))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,309 @@
+//! Internal items for the simulator `quorate-sim`, and the tools and benchmarks of this repository.
+//!
+//! They are not part of the API, and change in any release.
+
+pub use crate::base::codec::{ByteReader, Encode, byte_strings, checksum, put_bytes};
+pub use crate::base::entry::{
+    ConfState, ConfStep, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,
+};
+pub use crate::base::format::trial::{NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT};
+pub use crate::base::ids::BootId;
+pub use crate::base::members::{ClusterView, ViewMember};
+pub use crate::base::time::{Instant, nanos};
+pub use crate::client::backend::{Client, ClientHost, ClientTick};
+pub use crate::client::frame::{
+    ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite,
+};
+pub use crate::client::stream::{ACKNOWLEDGE_ALL, LinkStream, MAX_WINDOW_BYTES, whole_frame};
+pub use crate::cluster::consensus::{Consensus, ConsensusInit, RaftRole, Ticket};
+pub use crate::cluster::envelope::{
+    Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_rare,
+    is_about_members,
+};
+pub use crate::cluster::io::{Input, LogWrite, Output, RequestId, SnapshotFile};
+pub use crate::cluster::lifecycle::{Core, CoreStatus};
+pub use crate::cluster::members::{
+    Answer, Contact, Hello, HelloReply, JoinRequest, MemberInput, MemberPlan, NodeReport, OldFiles,
+    Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
+};
+pub use crate::cluster::replication::RetentionPolicy;
+pub use crate::cluster::replication::inspect::{
+    BoundedSize, CoreInspector, RepairCounts, ReplicaView, RetainedLog,
+};
+pub use crate::cluster::replication::{CoreCounters, MemberIdentity, ReplicaSettings};
+pub use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, TICKS_PER_HEARTBEAT};
+pub use crate::error::ErrorKind;
+pub use crate::mvcc::watch::{
+    CursorOutput, EventCursor, Notifier, NotifyBudget, ReadStep, WatchHub, WatchSource, WatchSpec,
+};
+pub use crate::mvcc::{
+    EventFilter, GcLimits, LongRead, Mvcc, MvccReader, Query, RangePage, RangeScan, RangeSet,
+    Record, RevisionBounds, RevisionPin,
+};
+pub use crate::node::driver::{
+    Driver, LogStorage, MAX_SNAPSHOT_JOBS, Mailbox, OpenedMember, SnapshotWorker, create,
+    stuck_worker_error,
+};
+pub use crate::requests::{
+    Backend, BackendInfo, ChunkQuery, Freshness, Limits, LocalData, Lookup, Request, Response,
+    Scheduler, Submission, SubmitMode,
+};
+pub use crate::requests::{LeaseReleases, ManagedLease, ManagedLeaseId, PendingDeletion, deadline};
+pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS};
+pub use crate::state_machine::queue::{
+    ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobKey, JobOutcome, JobPart,
+    JobRecord, NewJob, RetryPolicy, VALUE_LOST, generated_id,
+};
+pub use crate::state_machine::txn::{
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, OpCommand,
+    OpCommandResponse, PutCommand, TxnCommand, TxnCommandResponse,
+};
+pub use crate::state_machine::{
+    Announcement, Candidacy, Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member,
+    MemberChange, MemberRejection, Membership, Origin, PendingChange, StateMachine, StateSnapshot,
+    decode_command, encoded_format, encoded_raise, set_header, set_origin,
+};
+pub use crate::state_machine::{
+    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, KeyIdentity, MAX_ORIGINS, MachineLimits,
+    Rejection, Restriction, decode_proposal, decode_request,
+};
+pub use crate::storage::{
+    Bootstrap, DirLock, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId, SnapshotHeader,
+    SnapshotInfo, StorageOptions, WalStats, has_data, open_with_entries as open_storage,
+};
+pub use crate::testing::effort::repetitions;
+pub use crate::testing::{rng, simulated_disk as disk};
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::queue::Queue;
+use crate::{
+    Backup, Call, Config, Error, Incarnation, KeyRange, KeyValue, NodeId, Result, Revision,
+    Session, Store, Vfs,
+};
+
+/// Private methods of public types. Import the traits to call them.
+pub trait ErrorInternals {
+    fn invalid(message: impl Into<String>) -> Error {
+        Error::invalid(message)
+    }
+
+    fn config(message: impl Into<String>) -> Error {
+        Error::config(message)
+    }
+
+    fn corrupt(message: impl Into<String>) -> Error {
+        Error::corrupt(message)
+    }
+
+    fn io(message: impl Into<String>, cause: std::io::Error) -> Error {
+        Error::io(message, cause)
+    }
+
+    fn halted(cause: &Arc<Error>) -> Error {
+        Error::halted(cause)
+    }
+
+    fn compacted(asked: Revision, compacted: Revision) -> Error {
+        Error::compacted(asked, compacted)
+    }
+
+    fn future_revision(asked: Revision, current: Revision) -> Error {
+        Error::future_revision(asked, current)
+    }
+}
+
+impl ErrorInternals for Error {}
+
+pub fn key_value(record: Record) -> KeyValue {
+    KeyValue::new(record)
+}
+
+pub fn save_backup(
+    vfs: &dyn Vfs,
+    path: &Path,
+    incarnation: Incarnation,
+    snapshot: &StateSnapshot,
+) -> Result<Backup> {
+    Backup::save(vfs, path, incarnation, snapshot, || {})
+}
+
+pub trait KeyRangeInternals {
+    fn from_wire(key: Bytes, range_end: Bytes) -> KeyRange {
+        KeyRange::from_wire(key, range_end)
+    }
+
+    fn to_wire(&self) -> (Bytes, Bytes);
+}
+
+impl KeyRangeInternals for KeyRange {
+    fn to_wire(&self) -> (Bytes, Bytes) {
+        Self::to_wire(self)
+    }
+}
+
+pub trait StoreInternals {
+    fn new(node: Arc<dyn Backend>) -> Store {
+        Store::new(node)
+    }
+
+    fn to_backend(&self) -> Arc<dyn Backend>;
+}
+
+impl StoreInternals for Store {
+    fn to_backend(&self) -> Arc<dyn Backend> {
+        self.clone_backend()
+    }
+}
+
+pub trait SessionInternals {
+    fn managed_lease(&self) -> &Arc<ManagedLease>;
+}
+
+impl SessionInternals for Session {
+    fn managed_lease(&self) -> &Arc<ManagedLease> {
+        Self::managed_lease(self)
+    }
+}
+
+pub fn transfer_leader(node: &Arc<dyn Backend>, to: NodeId) -> Call<()> {
+    crate::api::transfer_leader(&Store::new(Arc::clone(node)), to)
+}
+
+pub fn found(node: &Arc<dyn Backend>, backup: Option<PathBuf>) -> Call<()> {
+    crate::api::found(&Store::new(Arc::clone(node)), Ok(backup))
+}
+
+/// Puts a key on one member only, as a bug would.
+pub fn corrupt_state(node: &crate::Node, key: &[u8], value: &[u8]) {
+    node.corrupt_state(key, value);
+}
+
+/// Returns a queue whose values `decode` can refuse, like those of a typed queue.
+pub fn with_decoder(queue: &Queue, decode: fn(&[u8]) -> Result<Box<[u8]>>) -> Queue {
+    queue.with_decoder(decode)
+}
+
+/// Returns the state in the record of a schedule, without its name.
+pub fn decode_schedule(record: bytes::Bytes) -> Option<crate::schedule::ScheduleInfo> {
+    crate::schedule::ScheduleInfo::decode(record)
+}
+
+pub fn client_server(node: &Arc<dyn Backend>) -> crate::client::ClientServer {
+    crate::client::ClientServer::new(Arc::clone(node), None)
+}
+
+pub fn members(node: &Arc<dyn Backend>) -> crate::members::Members {
+    crate::members::Members::new(Store::new(Arc::clone(node)))
+}
+
+/// Ends the sessions of a node, as [`Node::close`](crate::Node::close) does, without waiting.
+pub fn end_sessions(node: &Arc<dyn Backend>) -> Result<()> {
+    Store::new(Arc::clone(node)).start(Request::EndSessions, Duration::MAX).map(drop)
+}
+
+/// Takes the steps of [`Node::close`](crate::Node::close) that concern the other members.
+pub async fn drain(node: Arc<dyn Backend>, successor: Option<NodeId>, timeout: Duration) {
+    let store = Store::new(node);
+    let transfer = successor.map(|to| (Request::Transfer(to), timeout / 4));
+    for (request, timeout) in transfer.into_iter().chain([(Request::EndSessions, timeout / 2)]) {
+        let call = Call::new(&store, async move |context| {
+            context.store.start(request, timeout)?.await.map(drop)
+        });
+        drop(call.waits_until("the node was drained").timeout(timeout).await);
+    }
+}
+
+/// Removes the member of a node, as [`Node::leave`](crate::Node::leave) does, without closing it.
+pub async fn leave(node: Arc<dyn Backend>, timeout: Duration) -> Result<()> {
+    end_sessions(&node)?;
+    let response = Store::new(node).start(Request::Leave, timeout)?.await;
+    let response = response.and_then(crate::api::call::FromResponse::from_response);
+    match response.and_then(crate::api::changed_member) {
+        Err(error) if error.is_removed() => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+/// The settings of a [`Config`], and the values that the library derives from them.
+pub struct Settings {
+    pub name: String,
+    pub data_dir: PathBuf,
+    pub wal_dir: PathBuf,
+    pub address: Option<String>,
+    pub seeds: Vec<String>,
+    pub voters: usize,
+    pub autopilot: bool,
+    pub found_if_all_empty: bool,
+    pub formats: crate::FormatRange,
+    pub max_format: Option<u8>,
+    pub tick: Duration,
+    pub election_ticks: usize,
+    pub election_timeout: Duration,
+    pub request_timeout: Duration,
+    pub max_append_bytes: usize,
+    pub max_message_bytes: usize,
+    pub max_request_bytes: usize,
+    pub max_received_bytes: usize,
+}
+
+impl Settings {
+    pub fn new(config: &Config) -> Self {
+        Self {
+            name: config.name.clone(),
+            data_dir: config.data_dir.clone(),
+            wal_dir: config.effective_wal_dir(),
+            address: config.address.clone(),
+            seeds: config.seeds.clone(),
+            voters: config.effective_voters(),
+            autopilot: config.autopilot,
+            found_if_all_empty: config.found_if_all_empty,
+            formats: config.formats,
+            max_format: config.max_format,
+            tick: config.tick(),
+            election_ticks: config.election_ticks(),
+            election_timeout: config.election_timeout,
+            request_timeout: config.effective_request_timeout(),
+            max_append_bytes: config.max_append_bytes(),
+            max_message_bytes: config.max_message_bytes,
+            max_request_bytes: config.max_request_bytes,
+            max_received_bytes: config.max_received_bytes(),
+        }
+    }
+}
+
+/// Opens a member without threads.
+pub fn open(
+    config: &Config,
+    now: Instant,
+    max_changes: usize,
+    seed: SecretSeed,
+) -> Result<OpenedMember> {
+    open_with_limits(config, now, MachineLimits::with_max_changes(max_changes), seed)
+}
+
+pub fn open_with_limits(
+    config: &Config,
+    now: Instant,
+    limits: MachineLimits,
+    seed: SecretSeed,
+) -> Result<OpenedMember> {
+    crate::node::driver::open(config, now, limits, crate::storage::read_in_turn, seed)
+}
+
+pub fn with_name(config: Config, name: String) -> Config {
+    Config { name, ..config }
+}
+
+pub fn with_data_dir(config: Config, data_dir: PathBuf) -> Config {
+    Config { data_dir, ..config }
+}
+
+/// Makes a node behave like a release with this range.
+pub fn with_formats(config: crate::Config, formats: crate::FormatRange) -> crate::Config {
+    crate::Config { formats, ..config }
+}

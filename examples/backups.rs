@@ -20,24 +20,29 @@ use std::time::Duration;
 use quorate::schedule::Schedule;
 use quorate::{Config, LocalNetwork, Node};
 
+/// The number of backups to keep.
 const KEPT: usize = 3;
 
 type Fallible = Result<(), Box<dyn Error + Send + Sync>>;
 
 async fn back_up(node: &Node, dir: &Path, interval: Duration) -> Fallible {
     let store = node.store();
-    let jobs = node.store().queue("backups");
+    let jobs = store.queue("backups");
     let schedule = store.schedules().run([Schedule::every("backup", interval, jobs.enqueue(""))]);
     let worker = jobs.work(async |job| {
         // Tokens rise, also after a restore, so the names are in the order of the backups.
         node.backup(dir.join(format!("{:020}.backup", job.token().get()))).await?;
-        let mut files: Vec<_> = fs::read_dir(dir)?.flatten().map(|it| it.path()).collect();
-        files.retain(|path| path.extension().is_some_and(|it| it == "backup"));
+
+        let mut files: Vec<_> = fs::read_dir(dir)?.flatten().map(|entry| entry.path()).collect();
+        files.retain(|path| path.extension().is_some_and(|extension| extension == "backup"));
         files.sort();
-        files.iter().rev().skip(KEPT).try_for_each(fs::remove_file)?;
+        for old in files.iter().rev().skip(KEPT) {
+            fs::remove_file(old)?;
+        }
         Fallible::Ok(())
     });
-    Ok(tokio::try_join!(schedule, worker).map(drop)?)
+    tokio::try_join!(schedule, worker)?;
+    Ok(())
 }
 
 #[tokio::main]
@@ -46,10 +51,11 @@ async fn main() -> Fallible {
     let backups = tempfile::tempdir()?;
     let config = Config::new("a", data.path()).found_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
+
     let five_are_done = async {
         let store = node.store();
-        let mut changes = node.store().watch(..).start()?;
-        while store.schedules().get("backup").await?.is_none_or(|it| it.runs < 5)
+        let mut changes = store.watch(..).start()?;
+        while store.schedules().get("backup").await?.is_none_or(|schedule| schedule.runs < 5)
             || !store.queue("backups").counts().await?.is_empty()
         {
             changes.next().await;
@@ -60,6 +66,7 @@ async fn main() -> Fallible {
         result = back_up(&node, backups.path(), Duration::from_secs(1)) => result?,
         result = five_are_done => result?,
     }
+
     let files: Vec<_> = fs::read_dir(&backups)?.collect::<Result<_, _>>()?;
     for file in &files {
         let backup = quorate::Backup::read(file.path()).await?;

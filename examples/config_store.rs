@@ -22,7 +22,7 @@ use std::thread;
 use std::time::Duration;
 
 use quorate::typed::{Codec, Json, Typed, TypedStore};
-use quorate::{Compare, Config, LocalNetwork, Node, Op, Revision, Store};
+use quorate::{Compare, Config, LocalNetwork, Node, Op, Store};
 use serde::{Deserialize, Serialize};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -42,25 +42,36 @@ fn current(service: &TypedStore<Settings>) -> Result<Typed<Settings>, BoxError> 
     Ok(service.get("db").wait()?.ok_or("there are no settings")?)
 }
 
-/// Replaces settings, unless they have changed since they were read. Returns the new settings then.
+/// The result of [`replace`].
+#[derive(Debug, PartialEq)]
+enum Replacement {
+    /// The new settings are stored.
+    Stored,
+    /// Another writer changed the settings first. These are the current settings.
+    Conflict(Settings),
+}
+
+/// Replaces the settings, unless they have changed since the caller read `seen`.
 fn replace(
     service: &TypedStore<Settings>,
     seen: &Typed<Settings>,
     new: &Settings,
-) -> Result<Result<Revision, Settings>, BoxError> {
+) -> Result<Replacement, BoxError> {
     let unchanged = Compare::mod_revision("db").equals(seen.kv.mod_revision());
     let put = Op::put("db", Json::encode(new)?);
     let txn = service.store().txn().when(unchanged).then(put).or_else(Op::get("db"));
     let done = txn.wait()?;
     if done.succeeded() {
-        return Ok(Ok(done.header.revision));
+        return Ok(Replacement::Stored);
     }
     let current = done.get(0)?.kv.clone().ok_or("the settings were deleted")?;
-    Ok(Err(service.decode(current)?.value))
+    Ok(Replacement::Conflict(service.decode(current)?.value))
 }
 
-/// Adds a worker. Concurrent updates are never lost, because conflicting ones are repeated.
+/// Adds a worker. Concurrent updates are never lost, because a conflict causes a retry.
 fn add_worker(service: &TypedStore<Settings>) -> Result<(), BoxError> {
+    // The outer result has the errors of the store. The inner result is the value of the
+    // transaction, and has the errors of this function.
     let update = service.store().transact(async |tx| -> quorate::Result<_> {
         let Some(stored) = tx.get("db").await? else {
             return Ok(Err("there are no settings".into()));
@@ -71,7 +82,10 @@ fn add_worker(service: &TypedStore<Settings>) -> Result<(), BoxError> {
         });
         // A codec error ends the transaction without a write and without a retry.
         match changed {
-            Ok(bytes) => tx.put("db", bytes).map(Ok),
+            Ok(bytes) => {
+                tx.put("db", bytes)?;
+                Ok(Ok(()))
+            }
             Err(error) => Ok(Err(error)),
         }
     });
@@ -93,8 +107,8 @@ fn main() -> Result<(), BoxError> {
     let seen = current(&billing)?;
     let more = Settings { workers: 8, ..first.clone() };
     let fewer = Settings { workers: 2, ..first.clone() };
-    assert!(replace(&billing, &seen, &more)?.is_ok());
-    assert_eq!(replace(&billing, &seen, &fewer)?, Err(more));
+    assert_eq!(replace(&billing, &seen, &more)?, Replacement::Stored);
+    assert_eq!(replace(&billing, &seen, &fewer)?, Replacement::Conflict(more));
     println!("the settings that one administrator wrote were not overwritten");
 
     // All services move to another database in one transaction.
@@ -108,9 +122,12 @@ fn main() -> Result<(), BoxError> {
     assert_eq!(current(&search)?.kv.mod_revision(), moved);
     println!("all services moved to db-2 at revision {moved}");
 
-    thread::scope(|scope| {
+    thread::scope(|scope| -> Result<(), BoxError> {
         let threads: Vec<_> = (0..4).map(|_| scope.spawn(|| add_worker(&billing))).collect();
-        threads.into_iter().try_for_each(|it| it.join().map_err(|_| "a thread panicked")?)
+        for thread in threads {
+            thread.join().map_err(|_| "a thread panicked")??;
+        }
+        Ok(())
     })?;
     assert_eq!(current(&billing)?.value.workers, 12);
     println!("four threads added one worker each");

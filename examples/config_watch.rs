@@ -49,11 +49,11 @@ impl LiveSettings {
     /// Loads the current settings, and returns a watcher of all later changes.
     fn load(&self, listing: ListAndWatch) -> quorate::Result<Watcher> {
         let listing = listing.wait()?;
-        let pairs = listing.kvs.into_iter().map(|kv| {
+        let mut settings = BTreeMap::new();
+        for kv in listing.kvs {
             let key = kv.key().to_vec();
-            Ok((key, self.store.decode(kv)?.value))
-        });
-        let settings = pairs.collect::<quorate::Result<_>>()?;
+            settings.insert(key, self.store.decode(kv)?.value);
+        }
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = settings;
         Ok(listing.watcher)
     }
@@ -80,13 +80,17 @@ impl LiveSettings {
 
     fn apply(&self, event: &Event) {
         let decoded = match event.kind() {
-            EventKind::Put => self.store.decode(event.kv().clone()).map(|it| Some(it.value)),
+            EventKind::Put => self.store.decode(event.kv().clone()).map(|typed| Some(typed.value)),
             EventKind::Delete => Ok(None),
         };
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
         match decoded {
-            Ok(Some(settings)) => drop(current.insert(event.key().to_vec(), settings)),
-            Ok(None) => drop(current.remove(event.key())),
+            Ok(Some(settings)) => {
+                current.insert(event.key().to_vec(), settings);
+            }
+            Ok(None) => {
+                current.remove(event.key());
+            }
             // An invalid value does not stop the service. It keeps the previous settings.
             Err(error) => println!("the service keeps its settings: {error}"),
         }

@@ -17,6 +17,7 @@
     reason = "a program, which uses threads, files and the terminal"
 )]
 
+use std::collections::BTreeMap;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 use std::time::Duration;
@@ -29,8 +30,11 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const JOBS: usize = 30;
 
-/// A completed job, with the name of the scheduler that ran it.
-type CompletedJob = (&'static str, usize);
+/// The report that a scheduler sends to `main` after it has completed a job.
+struct CompletedJob {
+    scheduler: &'static str,
+    job: usize,
+}
 
 /// How long the other schedulers wait after a leader has failed.
 const TTL: Duration = Duration::from_secs(4);
@@ -55,7 +59,8 @@ fn run_jobs(
             .then(Op::put(key, name))
             .wait()?;
         if done.succeeded() {
-            let _sent = completed.send((name, job));
+            // Sending fails only if `main` has ended.
+            let _ = completed.send(CompletedJob { scheduler: name, job });
         }
     }
     Ok(())
@@ -65,30 +70,32 @@ fn main() -> Result<(), BoxError> {
     let root = tempfile::tempdir()?;
     let network = LocalNetwork::new();
     let (sender, completed_jobs) = channel();
-    let mut nodes = Vec::new();
+    let mut nodes = BTreeMap::new();
     for name in NAMES {
         let config = Config::new(name, root.path().join(name)).seeds(NAMES);
         let node = Node::open(config.found_if_all_empty(true), network.endpoint()).wait()?;
-        nodes.push((name, Some(node)));
+        nodes.insert(name, node);
     }
-    let running = || nodes.iter().filter_map(|(name, node)| Some((*name, node.as_ref()?)));
     // The cluster survives the loss of a member once all three vote.
-    running().try_for_each(|(_, node)| node.wait_ready(Duration::from_secs(60)).wait())?;
+    for node in nodes.values() {
+        node.wait_ready(Duration::from_secs(60)).wait()?;
+    }
+
     let mut schedulers = Vec::new();
-    for (name, node) in running() {
+    for (&name, node) in &nodes {
         let store = node.store();
         let sender = sender.clone();
         schedulers.push(thread::spawn(move || {
             let work = async |leadership| run_jobs(&store, &leadership, name, &sender);
             let done = store.election("scheduler").lead(name, work).ttl(TTL).wait();
-            done.inspect_err(|e| println!("{name}: {e}"))
+            done.inspect_err(|error| println!("{name}: {error}"))
         }));
     }
     drop(sender);
 
     let mut leaders = Vec::new();
     let mut jobs = Vec::new();
-    for (leader, job) in completed_jobs {
+    for CompletedJob { scheduler: leader, job } in completed_jobs {
         if leaders.last() != Some(&leader) {
             println!("{leader} is the leader, starting with job {job}");
             leaders.push(leader);
@@ -96,13 +103,19 @@ fn main() -> Result<(), BoxError> {
         jobs.push(job);
         if leaders.len() == 1 && jobs.len() == JOBS / 3 {
             println!("{leader} is dropped without warning");
-            nodes.iter_mut().filter(|(name, _)| *name == leader).for_each(|(_, node)| *node = None);
+            nodes.remove(leader);
         }
     }
+
     // The scheduler of the dropped node failed. The others ended when no job was left.
-    let failed = schedulers.into_iter().map(thread::JoinHandle::join);
-    let failed = failed.filter(|ended| !matches!(ended, Ok(Ok(())))).count();
-    let store = nodes.iter().find_map(|(_, node)| node.as_ref()).ok_or("no node is left")?.store();
+    let mut failed = 0;
+    for scheduler in schedulers {
+        let succeeded = scheduler.join().is_ok_and(|result| result.is_ok());
+        if !succeeded {
+            failed += 1;
+        }
+    }
+    let store = nodes.values().next().ok_or("no node is left")?.store();
     let done = store.range(quorate::KeyRange::prefix("completed/")).wait()?.count;
     println!("{done} jobs are done, by {leaders:?}; {failed} scheduler failed");
     assert_eq!(done, JOBS as u64);

@@ -79,8 +79,9 @@ fn demonstrate(store: &Store) -> Result<(), BoxError> {
     }
     match first.store().put("printed/last", "page 1 again").wait() {
         Err(error) if error.is_lost() => println!("the first holder writes: {error}"),
-        other => return Err(format!("a write of a lost guard committed: {other:?}").into()),
+        result => return Err(format!("a write of a lost guard committed: {result:?}").into()),
     }
+
     second.release().wait()?;
     let last = store.get("printed/last").wait()?.kv;
     assert_eq!(last.as_ref().map(quorate::KeyValue::value), Some(b"page 2".as_slice()));

@@ -12,7 +12,8 @@
 //!    32 callers put the files through all three members.
 //! 2. Halfway through the import, the leader is dropped without warning. As after the crash of a
 //!    process, the network reports that it is gone. So the others elect a new leader at once, and
-//!    its callers use the next member. A machine that vanishes would cost an election timeout.
+//!    the callers of the lost member use the next member. If a whole machine vanished, the others
+//!    would first wait for an election timeout.
 //! 3. The lost member is opened again and catches up.
 //! 4. All keys are read from every member and compared with the files.
 #![allow(
@@ -36,7 +37,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const CALLERS: usize = 32;
-/// A member accepts slightly larger writes by default.
+/// The size of the largest file to import. By default, a member accepts slightly larger writes.
 const MAX_VALUE_BYTES: u64 = 900 << 10;
 /// How long to wait for a member that has to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -57,7 +58,9 @@ fn main() -> Result<(), BoxError> {
     };
     let mut nodes = NAMES.map(&open).into_iter().collect::<quorate::Result<Vec<_>>>()?;
     // The cluster survives the loss of a member once all three vote.
-    nodes.iter().try_for_each(|node| node.wait_ready(CATCH_UP_TIMEOUT).wait())?;
+    for node in &nodes {
+        node.wait_ready(CATCH_UP_TIMEOUT).wait()?;
+    }
 
     let started = Instant::now();
     let lost = import(&files, &mut nodes)?;
@@ -83,17 +86,22 @@ fn main() -> Result<(), BoxError> {
 fn read_files(dir: &Path) -> std::io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir)? {
-        let (path, kind) = entry.and_then(|entry| Ok((entry.path(), entry.file_type()?)))?;
-        let read = if kind.is_dir() {
-            read_files(&path).map(|mut inner| files.append(&mut inner))
+        let entry = entry?;
+        let path = entry.path();
+        let kind = entry.file_type()?;
+        if kind.is_dir() {
+            match read_files(&path) {
+                Ok(mut inner) => files.append(&mut inner),
+                Err(error) => println!("  skipped {}: {error}", path.display()),
+            }
         } else if kind.is_file() && fs::metadata(&path)?.len() <= MAX_VALUE_BYTES {
             let key = path.as_os_str().as_encoded_bytes().to_vec();
-            fs::read(&path).map(|content| drop(files.insert(key, content)))
-        } else {
-            Ok(())
-        };
-        if let Err(error) = read {
-            println!("  skipped {}: {error}", path.display());
+            match fs::read(&path) {
+                Ok(content) => {
+                    files.insert(key, content);
+                }
+                Err(error) => println!("  skipped {}: {error}", path.display()),
+            }
         }
     }
     Ok(files)
@@ -120,7 +128,10 @@ fn import(files: &BTreeMap<Vec<u8>, Vec<u8>>, nodes: &mut Vec<Node>) -> Result<u
             });
         }
         drop(sender);
-        results.iter().take(all.len() / 2).collect::<quorate::Result<()>>()?;
+
+        for result in results.iter().take(all.len() / 2) {
+            result?;
+        }
         let leads = |node: &Node| node.status().raft.role == Role::Leader;
         let leader = nodes.iter().position(leads).unwrap_or_default();
         println!(
@@ -131,7 +142,10 @@ fn import(files: &BTreeMap<Vec<u8>, Vec<u8>>, nodes: &mut Vec<Node>) -> Result<u
         drop(nodes.remove(leader));
         catch_up(&nodes[0].store())?;
         println!("  there is another leader after {:.2?}", started.elapsed());
-        results.iter().collect::<quorate::Result<()>>()?;
+
+        for result in &results {
+            result?;
+        }
         Ok(leader)
     })
 }
@@ -154,7 +168,8 @@ fn put(stores: &[Store], caller: usize, key: &[u8], value: &[u8]) -> quorate::Re
 
 /// Waits until a member has applied every acknowledged write, as every linearizable read does.
 fn catch_up(store: &Store) -> quorate::Result<()> {
-    store.get("any key will do").timeout(CATCH_UP_TIMEOUT).wait().map(drop)
+    store.get("any key will do").timeout(CATCH_UP_TIMEOUT).wait()?;
+    Ok(())
 }
 
 /// Compares all keys of a member with the files.

@@ -6,8 +6,8 @@
 //!
 //! [`square`] and the call of `work` are the parts to copy. A worker stores the result of a job in
 //! the transaction that removes the job from the queue. If a worker crashes before that, its
-//! session expires, and another worker receives the job. A job that fails too often is a dead
-//! letter.
+//! session expires, and another worker receives the job. A job that fails too often becomes a dead
+//! letter: the queue keeps the job, but no worker receives it.
 //!
 //! The program uses tokio, but any other async runtime works too. All workers run in this process.
 //! In a real cluster, each of three processes opens a [`Node`] with the same list of members, and

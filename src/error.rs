@@ -140,7 +140,7 @@ impl Error {
         Self::new(ErrorKind::PermissionDenied, message)
     }
 
-    /// Returns the error for a request to a member whose state is wrong.
+    /// Returns the error for a request to a member that has diverged.
     pub(crate) fn diverged() -> Self {
         let text = "the state of this member differs from that of a majority: use another member \
                     until this one has healed";
@@ -202,6 +202,7 @@ impl Error {
         self
     }
 
+    /// Appends `text` to the message.
     pub(crate) fn append(&mut self, text: std::fmt::Arguments<'_>) {
         self.0.message.push_str(&text.to_string());
     }
@@ -274,8 +275,9 @@ impl Error {
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
     /// match store.put("last-seen", "now").await {
+    ///     Ok(_) => {}
     ///     Err(error) if error.is_transient() => println!("skipped: {error}"),
-    ///     result => drop(result?),
+    ///     Err(error) => return Err(error),
     /// }
     /// # Ok(())
     /// # }
@@ -340,7 +342,7 @@ impl Error {
     }
 
     /// Returns whether every attempt of a [`transact`](crate::Store::transact) call conflicted with
-    /// other writes.
+    /// other writes, or whether a [condition](crate::Access::only_while) of the access was false.
     pub fn is_conflict(&self) -> bool {
         self.0.kind == ErrorKind::Conflict
     }
@@ -456,7 +458,10 @@ impl Error {
     /// Returns the kind of the error that has halted the node, or else the kind of this error.
     fn root_kind(&self) -> ErrorKind {
         let cause = self.0.cause.as_deref().and_then(|cause| cause.downcast_ref::<Arc<Self>>());
-        cause.filter(|_| self.is_halted()).map_or(self.0.kind, |cause| cause.kind())
+        match cause {
+            Some(cause) if self.is_halted() => cause.kind(),
+            _ => self.0.kind,
+        }
     }
 
     /// Returns whether the node is closed, or the client is disconnected.
@@ -503,7 +508,7 @@ impl Error {
 
     /// Returns whether a stored value cannot be decoded as the requested type.
     ///
-    /// The text names the key, or the item of a queue. Reads of typed values (feature
+    /// The text names the key, unless the value belongs to a job. Reads of typed values (feature
     /// `serde`) and methods such as [`value_str`](crate::KeyValue::value_str) return this error.
     pub fn is_undecodable(&self) -> bool {
         self.0.kind == ErrorKind::Undecodable
@@ -555,7 +560,9 @@ impl Encode for Error {
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        let (kind, (message, is_unknown)): (_, (String, _)) = Encode::decode_from(reader, what)?;
+        let kind = ErrorKind::decode_from(reader, what)?;
+        let message = String::decode_from(reader, what)?;
+        let is_unknown = bool::decode_from(reader, what)?;
         let error = Self::new(kind, message);
         Ok(if is_unknown { error.with_unknown_outcome() } else { error })
     }

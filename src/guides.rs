@@ -3,10 +3,16 @@
 //! The [first steps](crate::guides::tutorial) are a tutorial. These modules contain no code.
 #![allow(missing_docs, reason = "only rustdoc reads the pages, so that an edit rebuilds nothing")]
 
+// The guides are modules, because a reader of docs.rs cannot open a path in the repository, and
+// needs the guides of the version in use. The modules exist in every build, so that other crates
+// can link to them. Links to a hosted repository would not work offline, and rustdoc could not
+// check them.
+
 /// Declares a module for each page, and the targets of the links between the pages.
 ///
-/// Markdown uses the first definition of a reference, so these override the paths in a page.
-/// Doctests skip these modules: `pages` in the crate root compiles the complete programs.
+/// The targets precede the text of each page. Markdown uses the first definition of a reference, so
+/// they override the file paths that the page itself defines. Doctests skip these modules: `pages`
+/// in the crate root compiles the complete programs.
 macro_rules! guides {
     ($($module:ident $folder:literal $page:literal $($anchor:literal)*;)*) => {
         #[cfg(all(doc, not(doctest)))]
@@ -34,7 +40,8 @@ macro_rules! guides {
     };
 }
 
-// The module, its folder in `docs/`, its page, and the anchors in it to which other guides link.
+// Each entry has the module, the folder in `docs/`, the name of the page, and the anchors of that
+// page to which other guides link.
 guides! {
     administration "guides/" "administration" "find-a-fault" "slow-calls" "the-page-and-the-probes"
         "the-right-to-administer";

@@ -32,8 +32,8 @@
 //! # }
 //! ```
 //!
-//! Every call is a future, which you can await on any async runtime. Without a runtime, call `wait`
-//! as above, which blocks the thread.
+//! Every call of a store is a future, which you can await on any async runtime. Without a runtime,
+//! call `wait` as above, which blocks the thread.
 //!
 //! # Locks and elections
 //!
@@ -212,27 +212,25 @@
 //!
 //! # Source code
 //!
-//! A request passes through these modules from the top.
+//! Each folder of the source is a layer, and uses only the layers below it.
 //!
 //! ```text
-//!   coordination         locks, elections, semaphores, barriers and queues
-//!        │
-//!       api              `Store`, sessions, and a builder for each request
-//!        │
-//!     backend            requests and responses, as plain data
-//!      │  │
-//!      │ remote          a client, and the member's side of its link
-//!      │
-//!     node               a running member: event loop, threads and clock
-//!      │  │
-//!      │ storage         the log, the snapshots and the history files on disk
-//!      │
-//!   replication          one member of the cluster; consensus/ wraps the raft crate
-//!      ├─ agent            repeats writes and renews leases, also for a client
-//!      ├─ state_machine    applies the log entries
-//!      ├─ watch_hub        notifies watchers of changes
-//!      ├─ managed_lease    how long the holder of a lease can rely on it
-//!      └─ mvcc             keys, revisions and history
+//!   testing          `LocalCluster`, and the simulated disk
+//!   admin            shows and steers a running cluster; reads a stopped member
+//!   node             a running member: its threads and its event loop
+//!   client           a client, and the member's side of its link
+//!   coordination     locks, elections, queues, schedules and shards
+//!   api              `Store`, and a builder for each request
+//!   cluster          what a member decides, without I/O:
+//!     lifecycle        founding, joining and healing
+//!     replication      writes, reads, snapshots and repair
+//!     members          changes of the members, and the autopilot
+//!     consensus        wraps the raft crate
+//!   requests         requests and responses; repeats writes and renews leases
+//!   state_machine    applies the log entries
+//!   storage          the log, the snapshots and the history files on disk
+//!   mvcc             keys, revisions, history and watchers
+//!   base             ids, time, encodings, and the interface to the disk
 //! ```
 // The only exception is in `base/vfs/mapped.rs`.
 #![deny(unsafe_code)]
@@ -271,14 +269,17 @@ mod transport;
 pub use api::{Access, Call, Compare, Header, Notice, Op, Session, Store};
 pub use base::format::{Format, FormatRange};
 pub use base::ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term, WatchId};
+pub use base::status::{
+    CheckStatus, DiskStatus, RaftStatus, Role, Status, StoreStatus, TrafficStatus,
+};
 pub use base::vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 pub use bytes::Bytes;
 pub use config::Config;
 pub use error::{Error, ErrorKind, Result, WriteOutcome};
 pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
 pub use node::{
-    Backup, BlockingCall, CheckStatus, DiskStatus, Halted, LinkCounts, LinkFaults, LocalEndpoint,
-    LocalNetwork, Node, Outage, RaftStatus, Role, StateHash, Status, StoreStatus, TrafficStatus,
+    Backup, BlockingCall, Halted, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node,
+    Outage, StateHash,
 };
 #[cfg(feature = "test-util")]
 pub use testing::LocalCluster;

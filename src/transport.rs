@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::base::ids::{ClusterId, NodeId};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 
 /// The priority of an envelope, which is a message from one member to another.
 ///
@@ -203,7 +203,7 @@ impl<T: Transport + ?Sized> Transport for Box<T> {
     }
 }
 
-/// The node behind an [`Inbox`].
+/// The node to which an [`Inbox`] forwards its calls. The methods of `Inbox` document these calls.
 pub(crate) trait EnvelopeReceiver: Send + Sync {
     fn deliver(&self, from: NodeId, envelope: Bytes) -> Result<()>;
 
@@ -237,8 +237,9 @@ impl SharedIds {
     }
 
     pub(crate) fn set(&self, cluster: ClusterId, node: NodeId) {
-        // A store in every iteration would take the cache line away from all readers.
-        if (self.cluster(), self.node()) != (cluster, node) {
+        // The event loop calls this in every iteration. Write only after a change, because each
+        // write invalidates the cache line in all threads that read the ids.
+        if self.cluster() != cluster || self.node() != node {
             self.cluster.store(cluster.get(), Ordering::Release);
             self.node.store(node.get(), Ordering::Release);
         }
@@ -303,7 +304,7 @@ impl Inbox {
     /// # }
     /// ```
     pub fn address(&self) -> String {
-        self.receiver.upgrade().map(|node| node.address()).unwrap_or_default()
+        self.receiver.upgrade().map(|receiver| receiver.address()).unwrap_or_default()
     }
 
     /// Returns the size of the largest envelope that the transport must carry, in bytes.
@@ -331,8 +332,8 @@ impl Inbox {
     ///   more envelopes.
     pub fn deliver(&self, from: NodeId, envelope: impl Into<Bytes>) -> Result<()> {
         match self.receiver.upgrade() {
-            Some(node) => node.deliver(from, envelope.into()),
-            None => Err(Error::new(ErrorKind::Closed, "the node is closed")),
+            Some(receiver) => receiver.deliver(from, envelope.into()),
+            None => Err(Error::closed()),
         }
     }
 
@@ -340,8 +341,8 @@ impl Inbox {
     ///
     /// Call it once for each broken connection, not for each lost envelope.
     pub fn report_unreachable(&self, peer: NodeId) {
-        if let Some(node) = self.receiver.upgrade() {
-            node.report_unreachable(peer);
+        if let Some(receiver) = self.receiver.upgrade() {
+            receiver.report_unreachable(peer);
         }
     }
 
@@ -367,8 +368,8 @@ impl Inbox {
     /// # }
     /// ```
     pub fn report_gone(&self, peer: NodeId, ended_at: Instant) {
-        if let Some(node) = self.receiver.upgrade() {
-            node.report_gone(peer, ended_at);
+        if let Some(receiver) = self.receiver.upgrade() {
+            receiver.report_gone(peer, ended_at);
         }
     }
 
@@ -388,8 +389,8 @@ impl Inbox {
     /// The errors of [`deliver`](Self::deliver), except `is_foreign`.
     pub fn deliver_from(&self, name: &str, address: &str, message: impl Into<Bytes>) -> Result<()> {
         match self.receiver.upgrade() {
-            Some(node) => node.deliver_from(name, address, message.into()),
-            None => Err(Error::new(ErrorKind::Closed, "the node is closed")),
+            Some(receiver) => receiver.deliver_from(name, address, message.into()),
+            None => Err(Error::closed()),
         }
     }
 
@@ -404,8 +405,8 @@ impl Inbox {
     /// # }
     /// ```
     pub fn report_nodes(&self, address: &str, nodes: usize) {
-        if let Some(node) = self.receiver.upgrade() {
-            node.report_nodes(address, nodes);
+        if let Some(receiver) = self.receiver.upgrade() {
+            receiver.report_nodes(address, nodes);
         }
     }
 
@@ -420,8 +421,8 @@ impl Inbox {
     /// # }
     /// ```
     pub fn report_rejection(&self, address: &str, reason: &str) {
-        if let Some(node) = self.receiver.upgrade() {
-            node.report_rejection(address, reason);
+        if let Some(receiver) = self.receiver.upgrade() {
+            receiver.report_rejection(address, reason);
         }
     }
 }

@@ -72,12 +72,16 @@ type Lazy<T> = LazyCell<RefCell<T>>;
 pub(crate) fn run(criterion: &mut Criterion) {
     let map: Lazy<VersionedMap> = LazyCell::new(|| {
         let mut map = VersionedMap::default();
-        (0..KEYS).for_each(|number| map.put(&key(number), &VALUE));
+        for number in 0..KEYS {
+            map.put(&key(number), &VALUE);
+        }
         RefCell::new(map)
     });
     let store: Lazy<Mvcc> = LazyCell::new(|| {
         let mut store = Mvcc::new();
-        (0..KEYS).for_each(|number| put(&mut store, &key(number)));
+        for number in 0..KEYS {
+            put(&mut store, &key(number));
+        }
         RefCell::new(store)
     });
     for benchmark in [get, range, count, insert, update] {
@@ -162,7 +166,9 @@ fn time_inserts(
         let first = NEXT.fetch_add(now, Relaxed);
         let fresh: Vec<_> = (first..first + now).map(key).collect();
         let begun = Instant::now();
-        fresh.iter().for_each(|key| insert(key));
+        for key in &fresh {
+            insert(key);
+        }
         spent += begun.elapsed();
         clear(&fresh);
         left -= now;
@@ -178,7 +184,11 @@ fn insert(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc
             time_inserts(
                 iterations,
                 |key| map.borrow_mut().put(key, &VALUE),
-                |fresh| fresh.iter().for_each(|key| drop(map.borrow_mut().keys.remove(&key[..]))),
+                |fresh| {
+                    for key in fresh {
+                        map.borrow_mut().keys.remove(&key[..]);
+                    }
+                },
             )
         });
     });
@@ -220,7 +230,9 @@ fn update(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc
                 let now = left.min(BATCH_KEYS);
                 let keys: Vec<_> = (0..now).map(|_| nth_key(&mut nth)).collect();
                 let begun = Instant::now();
-                keys.iter().for_each(|key| put(&mut store, key));
+                for key in &keys {
+                    put(&mut store, key);
+                }
                 spent += begun.elapsed();
                 compact(&mut store);
                 left -= now;

@@ -81,13 +81,21 @@ fn run(address: Option<&str>) -> Result<(), BoxError> {
             }
         }
     }
-    let server = thread::spawn(move || respond(&listener.accept()?.0, &metrics));
+
+    // Without an address, the program requests its own metrics once, and prints some of them.
+    let server = thread::spawn(move || {
+        let (client, _) = listener.accept()?;
+        respond(&client, &metrics)
+    });
     let text = request(address)?;
     server.join().map_err(|_| "the server has panicked")??;
     for line in text.lines().filter(|line| line.contains("member=\"a\"") && !line.contains("le=")) {
         println!("{line}");
     }
-    nodes.into_iter().try_for_each(|node| node.close(Duration::from_secs(5)).wait())?;
+
+    for node in nodes {
+        node.close(Duration::from_secs(5)).wait()?;
+    }
     Ok(())
 }
 

@@ -39,7 +39,7 @@ struct BucketCounts(Mutex<BucketState>);
 
 #[derive(Default)]
 struct BucketState {
-    /// The number of values up to each of [`BUCKETS`].
+    /// For each bound in [`BUCKETS`], the number of values that do not exceed the bound.
     counts: [usize; BUCKETS.len()],
     sum: f64,
 }
@@ -51,8 +51,11 @@ impl HistogramFn for BucketCounts {
 
     fn record_many(&self, value: f64, count: usize) {
         let mut state = self.0.lock();
-        let counts = state.counts.iter_mut().zip(BUCKETS).filter(|(_, bound)| value <= *bound);
-        counts.for_each(|(total, _)| *total += count);
+        for (total, bound) in state.counts.iter_mut().zip(BUCKETS) {
+            if value <= bound {
+                *total += count;
+            }
+        }
         state.sum += value * f64::from(u32::try_from(count).unwrap_or(u32::MAX));
     }
 }
@@ -122,7 +125,7 @@ impl Recorder for TextRecorder {
             MetricValue::Histogram(histogram) => Some(Arc::clone(histogram)),
             MetricValue::Counter(_) | MetricValue::Gauge(_) => None,
         });
-        histogram.map_or_else(Histogram::noop, |it| Histogram::from_arc(it))
+        histogram.map_or_else(Histogram::noop, |histogram| Histogram::from_arc(histogram))
     }
 }
 

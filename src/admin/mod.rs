@@ -14,9 +14,10 @@
 //! ```
 
 // `live/` talks to a running node. `stopped/` reads the files of a stopped member or a backup, and
-// is public as `quorate::inspect`.
+// is public as `quorate::inspect`. `view.rs` has the queries that both run.
 mod live;
 pub(crate) mod stopped;
+mod view;
 
 pub use self::live::{
     Admin, Alarm, ContenderSummary, LockSummary, MemberSummary, Monitor, NodeSummary, Overview,

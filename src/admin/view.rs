@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{LockEntry, PrefixUsage, StoredKey};
+use super::stopped::{LockEntry, PrefixUsage, StoredKey};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, NodeId, Revision};
 use crate::base::vec_map::VecMap;
@@ -23,10 +23,11 @@ use crate::storage::stopped::ReadOnlyVfs;
 /// The number of keys that a query takes from the index at a time.
 const CHUNK_KEYS: usize = 1024;
 
-/// A query as a value, for [`StoredState::query`](super::StoredState::query) and
+/// A query as a value, for [`StoredState::query`](crate::inspect::StoredState::query) and
 /// [`Admin::query`](crate::admin::Admin::query).
 ///
-/// Each variant does what the method of [`StoredState`](super::StoredState) with its name does.
+/// Each variant does the same as the method of [`StoredState`](crate::inspect::StoredState) with
+/// the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StateQuery {
@@ -65,31 +66,32 @@ impl_encode!(enum StateRow {
 });
 
 /// Returns the names of the clients that have granted these leases.
-pub(crate) type ClientsOfLeases<'a> = &'a dyn Fn(&[LeaseId]) -> BTreeMap<LeaseId, String>;
+pub(super) type ClientsOfLeases<'a> = &'a dyn Fn(&[LeaseId]) -> BTreeMap<LeaseId, String>;
 
-/// What each row in memory counts in addition to its key and its value.
-pub(crate) const ROW_BYTES: usize = 200;
+/// The size that a row counts toward a limit of memory, in addition to its key and its value.
+pub(super) const ROW_BYTES: usize = 200;
 
 /// A state at one revision. Queries need no lock, and a running node continues meanwhile.
-pub(crate) struct StateView {
+pub(super) struct StateView {
     reader: MvccReader,
-    pub(crate) pin: RevisionPin,
+    pub(super) pin: RevisionPin,
     history: PinnedHistory,
     member_names: VecMap<NodeId, String>,
     /// The keys among which a query looks for locks. All by default.
-    pub(crate) readable: RangeSet,
+    pub(super) readable: RangeSet,
     /// The size of the rows that a query may hold at once. Unlimited by default.
-    pub(crate) max_bytes: usize,
+    pub(super) max_bytes: usize,
     /// The file with the values, if the state is that of a backup.
     pub(super) backup: Option<(Arc<ReadOnlyVfs>, PathBuf)>,
 }
 
 impl StateView {
-    /// Pins a state whose changes are all published.
-    pub(crate) fn new(machine: &StateMachine) -> Result<Self> {
+    /// Pins the current state of `machine`, which must have published all its changes.
+    pub(super) fn new(machine: &StateMachine) -> Result<Self> {
         let reader = machine.reader();
         let history = machine.mvcc().pin_history();
-        let member_names = machine.members().iter().map(|it| (it.id, it.name.clone())).collect();
+        let member_names =
+            machine.members().iter().map(|member| (member.id, member.name.clone())).collect();
         let pin = reader.pin(None)?;
         let readable = RangeSet::of(&KeyRange::all());
         Ok(Self {
@@ -104,7 +106,7 @@ impl StateView {
     }
 
     /// Calls `visit` with each result of a query, until it breaks.
-    pub(crate) fn query(
+    pub(super) fn query(
         &self,
         query: &StateQuery,
         clients_of: ClientsOfLeases<'_>,
@@ -136,7 +138,9 @@ impl StateView {
         Ok(())
     }
 
-    /// Returns the live keys of a range in order. On a running node, a slow reader gets an error.
+    /// Returns the live keys of a range in order.
+    ///
+    /// On a running node, the iterator ends with an error if its revision is compacted meanwhile.
     pub(super) fn live(
         &self,
         range: KeyRange,
@@ -149,8 +153,15 @@ impl StateView {
         Ok(std::iter::from_fn(move || {
             if chunk.len() == 0 {
                 match pin.as_ref()?.chunk(&range, last.as_ref().map(KeyValue::key), CHUNK_KEYS) {
-                    Ok(next) => (last, chunk) = (Some(next.last()?.clone()), next.into_iter()),
-                    Err(error) => return pin.take().map(|_| Err(error)),
+                    Ok(next) => {
+                        last = Some(next.last()?.clone());
+                        chunk = next.into_iter();
+                    }
+                    Err(error) => {
+                        // Without the pin, the iterator ends after this error.
+                        pin = None;
+                        return Some(Err(error));
+                    }
                 }
             }
             chunk.next().map(Ok)
@@ -168,7 +179,8 @@ impl StateView {
         &self,
         key: &[u8],
     ) -> impl Iterator<Item = Result<BackupVersion>> + use<> {
-        let records = self.history.records().filter(|it| it.key() == key).cloned().collect();
+        let records =
+            self.history.records().filter(|record| record.key() == key).cloned().collect();
         self.with_values(records).map(|record| Ok(BackupVersion::of_record(&record?)))
     }
 
@@ -176,8 +188,11 @@ impl StateView {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for range in self.readable.ranges() {
-            for kv in self.live(range, None)?.filter(|kv| kv.as_ref().map_or(true, is_contender)) {
+            for kv in self.live(range, None)? {
                 let kv = kv?;
+                if !is_contender(&kv) {
+                    continue;
+                }
                 self.add_row(&mut bytes, kv.record().size(), "list the contenders of one lock")?;
                 entries.push(kv);
             }
@@ -185,7 +200,7 @@ impl StateView {
         Ok(self.list_locks(self.load_values(entries)?, clients_of))
     }
 
-    /// Adds a row of `size` bytes to a sum, unless that exceeds the limit.
+    /// Adds a row of `size` bytes to `sum`. Fails if the sum then exceeds `max_bytes`.
     fn add_row(&self, sum: &mut usize, size: usize, remedy: &str) -> Result<()> {
         *sum += size + ROW_BYTES;
         if *sum > self.max_bytes {
@@ -198,8 +213,10 @@ impl StateView {
         Ok(())
     }
 
-    /// Converts the keys of [contenders](is_contender), whose values are loaded or hidden.
-    pub(crate) fn list_locks(
+    /// Converts the keys of [contenders](is_contender) to entries with the names of their owners.
+    ///
+    /// The caller has loaded the values of the keys, or has removed them.
+    pub(super) fn list_locks(
         &self,
         entries: Vec<KeyValue>,
         clients_of: ClientsOfLeases<'_>,
@@ -230,6 +247,8 @@ impl StateView {
             usage.versions += 1;
             usage.history_bytes += record.size() as u64;
         }
+
+        // Move the sizes of the live keys from the history to the live bytes.
         for kv in self.live(range.clone(), None)? {
             let kv = kv?;
             let usage = by_prefix.get_mut(&kv.key()[..prefix_len(kv.key())]);
@@ -245,40 +264,48 @@ impl StateView {
     }
 
     /// Returns the number of live keys in a range, in logarithmic time.
-    pub(crate) fn count(&self, range: KeyRange) -> Result<u64> {
+    pub(super) fn count(&self, range: KeyRange) -> Result<u64> {
         let query = crate::mvcc::Query { count_only: true, ..crate::mvcc::Query::new(range) };
         Ok(self.reader.query(&query)?.count)
     }
 
     /// Returns the keys with their values, in the order of their revisions.
-    pub(crate) fn load_values(&self, kvs: Vec<KeyValue>) -> Result<Vec<KeyValue>> {
+    pub(super) fn load_values(&self, kvs: Vec<KeyValue>) -> Result<Vec<KeyValue>> {
         let mut records: Vec<Record> = kvs.into_iter().map(|kv| kv.record().clone()).collect();
         records.sort_by_key(Record::position);
         self.with_values(records).map(|record| record.map(KeyValue::new)).collect()
     }
 
-    /// Returns the whole form of each record, or an error for it. The records must ascend.
+    /// Returns each record with its value, or the error of reading that value.
+    ///
+    /// The records must be in the order of their positions, because a backup is read only once.
     pub(super) fn with_values(
         &self,
         records: Vec<Record>,
     ) -> impl Iterator<Item = Result<Record>> + use<> {
         let backup = self.backup.clone();
         let mut in_backup = None;
-        // A running node can have evicted further values since it was pinned.
+        // A running node may have evicted more values since the state was pinned. Those values are
+        // only in its current files.
         let files = [self.history.files().cloned(), self.reader.files()];
         let mut read = move |stub: &Record| -> Result<Option<Record>> {
             let Some((vfs, path)) = &backup else {
-                let files = files.iter().flatten().find(|it| it.revision() >= stub.main());
-                let (Some(files), mut records) = (files, [stub.clone()]) else { return Ok(None) };
+                let files = files.iter().flatten().find(|files| files.revision() >= stub.main());
+                let Some(files) = files else { return Ok(None) };
+                let mut records = [stub.clone()];
                 files.read(&mut records, ReadPattern::Sequential)?;
                 return Ok(records.into_iter().next());
             };
             if in_backup.is_none() {
-                in_backup = Some(decode_sections(storage::read(&**vfs, path)?.1)?.1);
+                let (_, sections) = storage::read(&**vfs, path)?;
+                let (_, records) = decode_sections(sections)?;
+                in_backup = Some(records);
             }
-            let is_before =
-                |it: &Result<Record>| it.as_ref().is_ok_and(|it| it.position() < stub.position());
-            let found = in_backup.iter_mut().flatten().find(|it| !is_before(it)).transpose()?;
+            let is_before = |record: &Result<Record>| {
+                record.as_ref().is_ok_and(|record| record.position() < stub.position())
+            };
+            let found =
+                in_backup.iter_mut().flatten().find(|record| !is_before(record)).transpose()?;
             Ok(found.and_then(|record| stub.with_value(record.as_bytes())))
         };
         records.into_iter().map(move |record| {
@@ -297,6 +324,6 @@ impl StateView {
 }
 
 /// Returns whether a key holds or waits for a lock, a semaphore or a leadership.
-pub(crate) fn is_contender(kv: &KeyValue) -> bool {
+pub(super) fn is_contender(kv: &KeyValue) -> bool {
     kv.lease().get() != 0 && is_entry_of_any_wait_queue(kv)
 }

@@ -66,7 +66,8 @@ pub struct Access {
     writable: RangeSet,
     has_maintenance: bool,
     has_administration: bool,
-    /// The values that attributes must have when a write is applied.
+    /// The keys of attributes, with the values that they must have when a write is applied. `None`
+    /// means that the attribute must not exist.
     conditions: Vec<(Bytes, Option<Bytes>)>,
     /// On a member, the name of the client that has this access.
     client: Option<Bytes>,
@@ -75,10 +76,14 @@ pub struct Access {
 impl Access {
     /// Returns an access to no keys.
     pub fn none() -> Self {
-        let (readable, writable, conditions) = Default::default();
-        let has_maintenance = false;
-        let has_administration = false;
-        Self { readable, writable, has_maintenance, has_administration, conditions, client: None }
+        Self {
+            readable: RangeSet::default(),
+            writable: RangeSet::default(),
+            has_maintenance: false,
+            has_administration: false,
+            conditions: Vec::new(),
+            client: None,
+        }
     }
 
     /// Returns an access to all keys and all leases, with [`maintenance`](Self::maintenance).
@@ -245,10 +250,13 @@ impl Access {
         self
     }
 
-    /// Returns what both accesses allow. `inner` cannot learn attributes that this one hides.
+    /// Returns what both accesses allow.
+    ///
+    /// The result of a write reveals whether the conditions on attributes hold. So if `self` may
+    /// not read attributes, an `inner` access with conditions allows nothing.
     pub(super) fn narrowed(&self, inner: &Self) -> Self {
-        let is_allowed = self.has_maintenance || inner.conditions.is_empty();
-        let inner = if is_allowed { inner } else { &Self::none() };
+        let may_use_inner = self.has_maintenance || inner.conditions.is_empty();
+        let inner = if may_use_inner { inner } else { &Self::none() };
         Self {
             readable: self.readable.intersection(&inner.readable),
             writable: self.writable.intersection(&inner.writable),
@@ -283,15 +291,17 @@ impl Access {
 
     pub(super) fn check_command(&self, command: &Command) -> Result<()> {
         match command {
-            // The state machine checks that the client owns the lease.
+            // A client may always release a lock or a claim of its own lease. The state machine
+            // checks that the client owns the lease.
             _ if self.client.is_some() && command.released_lease().is_some() => Ok(()),
             Command::Grant { lease, .. }
                 if lease.get() != 0 && self.client.is_some() && !self.owns_all_leases() =>
             {
                 Err(self.denied("choose the id of a lease"))
             }
-            Command::ExtendedPut(it) => {
-                self.check_write(&KeyRange::key(&it.put.key), it.put.prev || it.if_absent)
+            Command::ExtendedPut(extended) => {
+                let also_reads = extended.put.prev || extended.if_absent;
+                self.check_write(&KeyRange::key(&extended.put.key), also_reads)
             }
             Command::Put(put) => self.check_put(put),
             Command::Delete(DeleteCommand { range, prev }) => self.check_write(range, *prev),
@@ -314,7 +324,8 @@ impl Access {
         }
     }
 
-    /// A producer only needs to write the keys of its queue.
+    /// Checks a command of a queue. An enqueue only writes the keys of the queue, while all other
+    /// commands also read them.
     fn check_job(&self, job: &JobCommand) -> Result<()> {
         self.check_write(&KeyRange::prefix(&job.queue), job.new_job().is_none())
     }
@@ -324,10 +335,12 @@ impl Access {
     }
 
     pub(super) fn check_txn(&self, txn: &TxnCommand) -> Result<()> {
-        txn.compares.iter().try_for_each(|compare| match compare.target {
-            CompareTarget::Attribute(_) => self.check_maintenance("read attributes"),
-            _ => self.check_read(&compare.range),
-        })?;
+        for compare in &txn.compares {
+            match compare.target {
+                CompareTarget::Attribute(_) => self.check_maintenance("read attributes")?,
+                _ => self.check_read(&compare.range)?,
+            }
+        }
         txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
             OpCommand::Range(query) => self.check_read(&query.range),
             OpCommand::Put(put) => self.check_put(put),
@@ -349,7 +362,7 @@ impl Access {
         self.writable.is_all()
     }
 
-    /// Returns the leases that a list may contain.
+    /// Returns the filter that selects the leases of `scope` that this access may list.
     pub(super) fn lease_filter(&self, scope: Bytes) -> LeaseFilter {
         let owner = self.client.clone().filter(|_| !self.owns_all_leases());
         let checks_keys = self.client.is_none() && !self.readable.is_all();
@@ -363,6 +376,7 @@ impl Access {
         }
     }
 
+    /// Returns the error for a denied request. In its text, `action` follows the words "may not".
     pub(super) fn denied(&self, action: &str) -> Error {
         Error::denied(match &self.client {
             Some(name) => format!(

@@ -76,7 +76,8 @@ impl Attributes {
         let key = key.into_bytes();
         let value = value.into_bytes();
         Call::new(&self.store, async move |context| {
-            set(&context, vec![(key, Some(value))]).await.map(drop)
+            set(&context, vec![(key, Some(value))]).await?;
+            Ok(())
         })
     }
 
@@ -105,7 +106,10 @@ impl Attributes {
     ) -> Call<()> {
         let convert = |(key, value): (K, Option<V>)| (key.into_bytes(), value.map(V::into_bytes));
         let changes = changes.into_iter().map(convert).collect();
-        Call::new(&self.store, async move |context| set(&context, changes).await.map(drop))
+        Call::new(&self.store, async move |context| {
+            set(&context, changes).await?;
+            Ok(())
+        })
     }
 }
 
@@ -127,19 +131,20 @@ async fn list_local(context: &CallContext, range: KeyRange) -> Result<Vec<(Bytes
 /// Waits until the attributes of a node have a higher version than `after`.
 pub(crate) fn attributes_changed(store: &Store, after: u64) -> Call<()> {
     let changed = Call::new(store, async move |context| {
-        context.store.start(Request::AttributesChanged(after), Duration::MAX)?.await.map(drop)
+        context.store.start(Request::AttributesChanged(after), Duration::MAX)?.await?;
+        Ok(())
     });
     changed.waits_until("the attributes changed")
 }
 
-/// Writes and deletes attributes, and returns whether one of them existed.
+/// Writes and deletes attributes, and returns whether any of these attributes existed before.
 async fn set(context: &CallContext, changes: Vec<(Bytes, Option<Bytes>)>) -> Result<bool> {
-    let mut full = AttributeChanges::new();
+    let mut full_changes = AttributeChanges::new();
     for (key, value) in changes {
-        full.insert(context.store.scope().full_key(key)?, value);
+        full_changes.insert(context.store.scope().full_key(key)?, value);
     }
-    check_attribute_changes(&full)?;
-    match context.write(&Command::SetAttributes(full)).await? {
+    check_attribute_changes(&full_changes)?;
+    match context.write(&Command::SetAttributes(full_changes)).await? {
         CommandResponse::AttributeSet { existed } => Ok(existed),
         other => Err(write_error("change of an attribute", other)),
     }

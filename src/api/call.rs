@@ -38,7 +38,8 @@ use crate::state_machine::{Command, CommandResponse};
 
 /// How much longer than its timeout a blocking call waits for the timeout error of the node.
 ///
-/// That error says whether a write can still be applied. It usually arrives within a millisecond.
+/// The call prefers the error of the node, because that error says whether a write can still be
+/// applied. The error usually arrives within a millisecond.
 const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(25);
 
 /// A request that does nothing until the caller awaits it or calls [`wait`](Self::wait).
@@ -68,8 +69,8 @@ const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(25);
 pub struct Call<T> {
     store: Store,
     timeout: Option<Duration>,
-    /// What the call waits for, as in the error "the deadline passed before {goal}". The timeout
-    /// then applies to the whole call, and otherwise to its request.
+    /// What the call waits for, as in the error "the deadline passed before {goal}". With a goal,
+    /// `timeout` applies to the whole call. Without a goal, it applies to each request.
     goal: Option<&'static str>,
     /// Returns the end of the timeout error, which tells why the call still waits.
     obstacle: Option<Box<dyn Fn() -> String + Send>>,
@@ -94,7 +95,7 @@ pub(crate) struct CallContext {
 }
 
 impl<T> Call<T> {
-    /// Creates a call that runs `steps`. Its timeout is that of the request that `steps` makes.
+    /// Creates a call that runs `steps`. Its timeout applies to each request that `steps` makes.
     pub(crate) fn new<F>(
         store: &Store,
         steps: impl FnOnce(CallContext) -> F + Send + 'static,
@@ -180,13 +181,18 @@ impl<T> Call<T> {
         if !matches!(self.state, CallState::New(_)) {
             return Ok(());
         }
-        let (call_timeout, timeout) =
-            if self.goal.is_some() { (self.timeout, None) } else { (None, self.timeout) };
-        // A blocking call does not need a timer, because its thread wakes at the deadline.
-        let call_timeout = call_timeout.filter(|_| !is_blocking);
-        let timer =
-            call_timeout.map(|timeout| self.store.start(Request::Timer, timeout)).transpose()?;
+
+        let limits_whole_call = self.goal.is_some();
+        let timer = match self.timeout {
+            // A blocking call does not need a timer, because its thread wakes at the deadline.
+            Some(timeout) if limits_whole_call && !is_blocking => {
+                Some(self.store.start(Request::Timer, timeout)?)
+            }
+            _ => None,
+        };
+
         if let CallState::New(steps) = std::mem::replace(&mut self.state, CallState::Ended) {
+            let timeout = if limits_whole_call { None } else { self.timeout };
             // Log I/O could block the thread beyond the timeout.
             let runs_log_io = is_blocking && self.timeout.is_none();
             let steps = steps(CallContext { store: self.store.clone(), timeout, runs_log_io });
@@ -195,14 +201,15 @@ impl<T> Call<T> {
         Ok(())
     }
 
+    /// Returns the error for a call that has stopped waiting before its steps have completed.
     fn no_result_error(&self) -> Error {
         match (self.timeout, self.goal) {
             (None, _) => self.store.shutdown_error(),
-            (Some(_), Some(goal)) => {
-                let obstacle = self.obstacle.as_ref().map(|obstacle| format!(": {}", obstacle()));
-                timeout_error(&[goal, &obstacle.unwrap_or_default()].concat())
-            }
-            // The request may be a write.
+            (Some(_), Some(goal)) => match &self.obstacle {
+                Some(obstacle) => timeout_error(&format!("{goal}: {}", obstacle())),
+                None => timeout_error(goal),
+            },
+            // The pending request may be a write that the cluster still applies.
             (Some(_), None) => timeout_error("the node responded").with_unknown_outcome(),
         }
     }
@@ -274,7 +281,7 @@ impl CallContext {
         MethodCall::new(&self.store, PlainMethod::<_, true>::new(request)).complete(self).await
     }
 
-    /// Submits any other request.
+    /// Submits a request that is not a write.
     pub(crate) async fn submit<R: FromResponse>(&self, request: Request) -> Result<R> {
         MethodCall::new(&self.store, PlainMethod::<_, false>::new(request)).complete(self).await
     }
@@ -293,12 +300,17 @@ pub(crate) fn polled_after_completion() -> Error {
     Error::invalid("future polled after completion")
 }
 
-/// Waits for `span`, with a timer of the backend. Fails if that ends or has too many timers.
+/// Waits for `span`, with a timer of the backend.
+///
+/// Fails if the backend shuts down, or has too many timers.
 pub(crate) async fn wait_for_timer(store: &Store, span: Duration) -> Result<()> {
-    store.start(Request::Timer, span)?.await.map(drop)
+    store.start(Request::Timer, span)?.await?;
+    Ok(())
 }
 
-/// Blocks the thread until `poll` is ready. Returns `None` after `timeout` or if the node ended.
+/// Blocks the thread until `poll` is ready.
+///
+/// Returns `None` after `timeout`, or if the backend has shut down.
 pub(crate) fn block_on<T>(
     scheduler: &dyn Scheduler,
     timeout: Option<Duration>,
@@ -335,8 +347,9 @@ pub(crate) fn block_on<T>(
     }
 }
 
-/// Implements the timeout, the blocking methods and the future of a builder that has a field
-/// `call`.
+/// Implements the timeout, the blocking methods and the future of a builder.
+///
+/// The builder must have a field `call` with the methods `set_timeout`, `wait` and `poll`.
 macro_rules! impl_call {
     ($builder:ident $(<$param:ident>)? -> $response:ty) => {
         impl $(<$param>)? $builder $(<$param>)? {

@@ -126,8 +126,9 @@ enum ChunksState {
     Returned,
     /// The next chunk can be read or requested.
     Idle,
+    /// A client waits for the next page from its member.
     Requested(PendingResponse),
-    /// The node reads the values that the page lacks.
+    /// The node reads the values that the page lacks from the disk.
     Loading(ChunkPage, PendingResponse),
     Received(ChunkPage),
     Ended,
@@ -147,10 +148,14 @@ impl ChunksQuery {
     }
 
     fn stream(&self, store: &Store, revision: Revision, state: ChunksState) -> RangeChunks {
-        let query = ChunkQuery { at: Some(revision), ..self.first.clone() };
-        let store = store.clone();
-        let max_keys = self.max_keys;
-        RangeChunks { store, revision, query, max_keys, pin: None, state }
+        RangeChunks {
+            store: store.clone(),
+            revision,
+            query: ChunkQuery { at: Some(revision), ..self.first.clone() },
+            max_keys: self.max_keys,
+            pin: None,
+            state,
+        }
     }
 }
 
@@ -229,11 +234,15 @@ impl RangeChunks {
         self.revision
     }
 
-    /// Returns the next page, or `None` after the end. The state is `Ended` if it is ready.
+    /// Returns the next page, or `None` after the end.
+    ///
+    /// Whenever this returns `Ready`, it leaves the state `Ended`. [`advance`](Self::advance)
+    /// then changes the state if more chunks follow.
     fn poll_page(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<ChunkPage>>> {
         loop {
             self.state = match mem::replace(&mut self.state, ChunksState::Ended) {
-                // A node never has to wait, so a long range would occupy the thread.
+                // A read on a node is usually ready at once. Yield between chunks, so that a long
+                // range does not keep the other tasks of the thread from running.
                 ChunksState::Returned if self.pin.is_some() => {
                     self.state = ChunksState::Idle;
                     context.waker().wake_by_ref();
@@ -261,6 +270,7 @@ impl RangeChunks {
         }
     }
 
+    /// Reads the next page on a node, or requests it on a client. Returns the new state.
     fn start_read(&self) -> Result<ChunksState> {
         if let Some(pin) = &self.pin {
             // Fails if the node has shut down.
@@ -272,16 +282,20 @@ impl RangeChunks {
                 }
             });
         }
+
         let freshness = Freshness { at_least: self.revision, ..Freshness::default() };
         let request = Request::lookup(Lookup::Chunk { query: self.query.clone(), freshness });
         self.store.start(request, self.store.limits().request_timeout).map(ChunksState::Requested)
     }
 
     /// Prepares the query for the chunk after `page`, and returns the keys of `page`.
+    ///
+    /// Returns `None` if the page is empty, which ends the stream.
     fn advance(&mut self, page: ChunkPage) -> Option<Vec<KeyValue>> {
         self.query.after = Some(Bytes::copy_from_slice(page.kvs.last()?.key()));
         self.query.max_keys = if page.kvs.len() < self.query.max_keys {
-            // Later keys are probably as large as these, so request fewer keys next time.
+            // The limit in bytes has cut the page short, or the range has ended. Later keys are
+            // probably as large as these, so request fewer keys next time.
             page.kvs.len()
         } else {
             self.query.max_keys.saturating_mul(2).min(self.max_keys)
@@ -314,11 +328,13 @@ pub(crate) fn read_chunk(
 /// Returns how many of the keys fit into `bytes`. At least 1, unless there are no keys.
 fn count_fitting(kvs: &[KeyValue], bytes: usize) -> usize {
     let mut total = 0;
-    let fits = |kv: &&KeyValue| {
+    for (index, kv) in kvs.iter().enumerate() {
         total += kv.key().len() + kv.value_len();
-        total <= bytes
-    };
-    kvs.iter().take_while(fits).count().max(1).min(kvs.len())
+        if total > bytes {
+            return index.max(1);
+        }
+    }
+    kvs.len()
 }
 
 impl Stream for RangeChunks {
@@ -326,7 +342,11 @@ impl Stream for RangeChunks {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let page = ready!(self.poll_page(context));
-        let chunk = page.map(|page| self.advance(page?)).transpose();
+        let chunk = match page {
+            Ok(Some(page)) => self.advance(page).map(Ok),
+            Ok(None) => None,
+            Err(error) => Some(Err(error)),
+        };
         if self.is_terminated() {
             self.pin = None;
         }

@@ -10,14 +10,14 @@ use super::kv::encode_command;
 use super::txn::{Compare, Op, Txn, TxnResponse};
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, Result};
-use crate::requests::PendingDeletion;
-use crate::requests::{Request, Submission, SubmitMode};
+use crate::requests::{PendingDeletion, Request, Submission, SubmitMode};
 use crate::state_machine::{Command, CommandResponse};
 
 /// The deletion of a key that its caller no longer needs.
 ///
-/// Its conditions make it safe to repeat: it never deletes a key that was created again, or that is
-/// attached to another lease. For an entry, a client therefore needs no access.
+/// Its conditions make the deletion safe to repeat: it never deletes a key that was created again,
+/// or that is attached to another lease. Because of the condition on the lease, a client can delete
+/// its own entry in a wait queue even if it has lost the access to that key.
 #[derive(Clone)]
 pub(crate) struct KeyDeletion {
     store: Store,
@@ -29,6 +29,7 @@ pub(crate) struct KeyDeletion {
 /// The version of a key that a [`KeyDeletion`] concerns.
 #[derive(Clone, Copy)]
 pub(crate) enum KeyAge {
+    /// The key was created at this revision.
     CreatedAt(Revision),
     /// The last write of the key has this revision.
     WrittenAt(Revision),
@@ -82,7 +83,8 @@ impl Store {
         let backend = Arc::clone(self.backend());
         let pending = PendingDeletion { command, key_exists: true };
         if backend.submit(submission, SubmitMode::Async).is_err() {
-            return backend.lease_releases().delete_later(pending);
+            backend.lease_releases().delete_later(pending);
+            return;
         }
         on_response(self, receiver.into_future(), move |result| {
             if !matches!(result, Ok(Ok(_))) {
@@ -107,16 +109,24 @@ impl Store {
 
 type Cleanup = Box<dyn FnOnce(Result<&TxnResponse, &Error>) + Send>;
 
-/// A transaction that writes, and whose `cleanup` runs after an error or if the caller goes away.
+/// A transaction that writes, and calls `cleanup` if it fails or if it is dropped while pending.
 ///
-/// In the second case, `cleanup` receives the result when it arrives. If the backend ends before
-/// that, it does not run: the backend no longer renews the lease, so the key expires.
+/// After a drop, `cleanup` runs when the result arrives, and receives that result. If the backend
+/// ends first, `cleanup` does not run. The backend then no longer renews the lease, so a key that
+/// the transaction has attached to the lease expires.
 ///
-/// The keys in its response have no values.
+/// The keys in the response have no values.
 pub(crate) struct TrackedTxn {
     call: MethodCall<PlainMethod<CommandResponse, true>>,
-    /// The builder converts the response. `None` after the response.
-    pending: Option<(Txn, Cleanup)>,
+    /// `None` after the response has arrived.
+    pending: Option<PendingTxn>,
+}
+
+/// What a [`TrackedTxn`] needs when its response arrives.
+struct PendingTxn {
+    /// The builder of the transaction, which converts the response.
+    txn: Txn,
+    cleanup: Cleanup,
 }
 
 impl TrackedTxn {
@@ -125,10 +135,11 @@ impl TrackedTxn {
         cleanup: impl FnOnce(Result<&TxnResponse, &Error>) + Send + 'static,
     ) -> Result<Self> {
         let store = txn.call.store();
-        match txn.call.to_command().and_then(|txn| encode_command(store, &Command::Txn(txn))) {
+        let command = txn.call.to_command().map(Command::Txn);
+        match command.and_then(|command| encode_command(store, &command)) {
             Ok(payload) => {
                 let call = MethodCall::new(store, PlainMethod::new(Request::Write(payload)));
-                Ok(Self { call, pending: Some((txn, Box::new(cleanup))) })
+                Ok(Self { call, pending: Some(PendingTxn { txn, cleanup: Box::new(cleanup) }) })
             }
             Err(error) => {
                 cleanup(Err(&error));
@@ -143,17 +154,20 @@ impl TrackedTxn {
     }
 
     fn finish(mut self, result: Result<CommandResponse>) -> Result<TxnResponse> {
-        let (txn, cleanup) = self.pending.take().expect("only this method and `drop` take it");
+        let PendingTxn { txn, cleanup } =
+            self.pending.take().expect("only this method and `drop` take it");
+        let result = result.and_then(|response| txn.call.convert_applied(response));
+        if let Err(error) = &result {
+            cleanup(Err(error));
+        }
         result
-            .and_then(|response| txn.call.convert_applied(response))
-            .inspect_err(|error| cleanup(Err(error)))
     }
 }
 
 impl Drop for TrackedTxn {
     fn drop(&mut self) {
         let Some(receiver) = self.call.take_receiver() else { return };
-        let Some((txn, cleanup)) = self.pending.take() else { return };
+        let Some(PendingTxn { txn, cleanup }) = self.pending.take() else { return };
         on_response(self.call.store(), receiver, move |result| {
             if let Ok(result) = result {
                 let response = result.and_then(CommandResponse::from_response);

@@ -18,7 +18,8 @@ pub(crate) fn transfer_leader(store: &Store, to: NodeId) -> Call<()> {
 /// Creates a call that founds a cluster, from a backup if there is one.
 pub(crate) fn found(store: &Store, backup: Result<Option<PathBuf>>) -> Call<()> {
     let call = Call::new(store, async move |context| {
-        context.store.start(Request::Found(backup?), Duration::MAX)?.await.map(drop)
+        context.store.start(Request::Found(backup?), Duration::MAX)?.await?;
+        Ok(())
     });
     call.waits_until("the cluster was founded")
 }
@@ -43,21 +44,27 @@ async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
         if own.is_some_and(|own| own.has_final_role) {
             return Ok(());
         }
+
         let left = deadline.since(store.now());
         if left.is_zero() {
-            let delay = own.and_then(|own| own.promotion_delay);
-            let reason = delay
-                .map_or("waits for a change of the members".to_owned(), |delay| delay.to_string());
+            let reason = match own.and_then(|own| own.promotion_delay) {
+                Some(delay) => delay.to_string(),
+                None => "waits for a change of the members".to_owned(),
+            };
             let text = format!(
                 "the deadline passed before this member was ready: it {reason}: do \
                  not stop another member yet"
             );
             return Err(Error::new(ErrorKind::Timeout, text));
         }
-        // The reports of the leader about a standby do not change the version of the list.
-        match changes.next().timeout(left.min(store.limits().election_timeout / 10)).await {
-            Err(error) if !error.is_timeout() => return Err(error),
-            _ => {}
+
+        // The reports of the leader about a standby do not change the version of the list, so the
+        // watcher misses them. Therefore read the list again at short intervals too.
+        let interval = left.min(store.limits().election_timeout / 10);
+        if let Err(error) = changes.next().timeout(interval).await
+            && !error.is_timeout()
+        {
+            return Err(error);
         }
     }
 }

@@ -53,38 +53,40 @@ impl<Q: ReadQuery> Method for Read<Q> {
 impl Store {
     /// Begins a lookup on any backend, and returns the steps that are left.
     ///
-    /// The caller checks the access for reads.
+    /// This does not check whether the handle may read the keys: the caller must do that.
     pub(crate) async fn look_up(
         &self,
         lookup: Lookup,
         timeout: Duration,
     ) -> Result<Steps<Response>> {
-        match (!self.is_client(), lookup) {
-            (true, Lookup::Keys { txn, freshness }) => {
+        let is_node = !self.is_client();
+        match lookup {
+            Lookup::Keys { txn, freshness } if is_node => {
                 let reader = self.fresh_reader(freshness, timeout).await?;
                 read_in_steps(self, reader, &txn, None, |_, response| Response::Keys(response))
             }
-            (true, Lookup::Chunk { query, freshness }) => {
+            Lookup::Chunk { query, freshness } if is_node => {
                 let reader = self.fresh_reader(freshness, timeout).await?;
                 let (page, missing) = read_chunk(reader, &reader.pin(query.at)?, &query)?;
                 Ok(self.finish_read(page, missing, None, |_, page| Response::Chunk(page)))
             }
-            (true, Lookup::AwaitRevision(revision)) => {
+            Lookup::AwaitRevision(revision) if is_node => {
                 Ok(Steps::of(self.with_scope(Scope::default()).await_revision(revision)))
             }
-            (true, Lookup::AwaitKeyGone(key)) => Ok(Steps::of(self.clone().await_key_gone(key))),
-            (_, other) => self.start(Request::lookup(other), timeout)?.await.map(Steps::Done),
+            Lookup::AwaitKeyGone(key) if is_node => Ok(Steps::of(self.clone().await_key_gone(key))),
+            other => self.start(Request::lookup(other), timeout)?.await.map(Steps::Done),
         }
     }
 
     /// Returns the reader of the node when its state is recent enough.
     async fn fresh_reader(&self, freshness: Freshness, timeout: Duration) -> Result<&MvccReader> {
-        if !is_fresh(self.node_data(), &freshness)? {
+        if !is_fresh(self.local_data(), &freshness)? {
             self.submit::<()>(Request::Read, timeout).await?;
         }
         check_reached(self.reader()?, &freshness)
     }
 
+    /// Waits until this node has reached `revision`. The handle must cover the whole store.
     async fn await_revision(self, revision: Revision) -> Result<Response> {
         while self.info().revision < revision {
             // The next change of any key may be the one that reaches the revision.
@@ -94,6 +96,7 @@ impl Store {
         Ok(Response::Done)
     }
 
+    /// Waits until this node sees that `key` was deleted or detached from its lease.
     async fn await_key_gone(self, key: KeyIdentity) -> Result<Response> {
         let name = self.scope().strip_key(&key.key);
         loop {
@@ -101,24 +104,28 @@ impl Store {
             if !found.kv.is_some_and(|kv| key.matches(&kv)) {
                 return Ok(Response::Done);
             }
+
             let watch = self.watch(KeyRange::key(&name));
             let mut watcher = watch.from_revision(found.header.revision.next()).start()?;
-            // The key can be attached to its lease again, but a loss is permanent.
-            let mut is_gone = false;
-            while !is_gone && let Some(Ok(batch)) = watcher.next().await {
-                is_gone = batch.events().iter().any(|event| !key.matches(event.kv()));
-            }
-            if is_gone {
-                return Ok(Response::Done);
+            // Check every event, not only the newest state. A key that was detached from its lease
+            // counts as gone, even if a later put has attached it again.
+            while let Some(Ok(batch)) = watcher.next().await {
+                if batch.events().iter().any(|event| !key.matches(event.kv())) {
+                    return Ok(Response::Done);
+                }
             }
         }
     }
 
-    /// Starts a request that ends when a key is gone. Returns `None` if the caller can read the key
-    /// directly instead, which is exact and needs no watcher.
+    /// Starts a request of a client that completes when a key is gone.
+    ///
+    /// Returns `None` on a node. There the caller reads the key directly, which needs no watcher.
     pub(super) fn monitor_key(&self, key: &KeyIdentity) -> Result<Option<PendingResponse>> {
-        let request = self.is_client().then(|| Request::lookup(Lookup::AwaitKeyGone(key.clone())));
-        request.map(|request| self.start(request, Duration::MAX)).transpose()
+        if !self.is_client() {
+            return Ok(None);
+        }
+        let request = Request::lookup(Lookup::AwaitKeyGone(key.clone()));
+        self.start(request, Duration::MAX).map(Some)
     }
 
     /// Starts a watcher and reads its range. Returns `None` if that needs the network or the disk.
@@ -131,9 +138,13 @@ impl Store {
         Ok(is_whole.then_some((watcher, page)))
     }
 
-    /// Runs a call that makes only serializable reads. Returns `None` if they need the network.
+    /// Runs a call that makes only serializable reads, by polling it until it is ready.
+    ///
+    /// Returns `None` on a client, whose reads need the network.
     pub(crate) fn read_now<T>(&self, mut call: Call<T>) -> Option<Result<T>> {
-        self.backend().local()?;
+        if self.is_client() {
+            return None;
+        }
         let mut context = Context::from_waker(Waker::noop());
         loop {
             if let Poll::Ready(result) = Pin::new(&mut call).poll(&mut context) {
@@ -144,15 +155,15 @@ impl Store {
 
     /// Returns the reader of the node on which a direct read has begun.
     pub(super) fn reader(&self) -> Result<&MvccReader> {
-        self.node_data().reader()
+        self.local_data().reader()
     }
 
-    /// Returns that reader also if the node has closed since.
+    /// Like [`reader`](Self::reader), but succeeds even if the node has closed during the read.
     pub(super) fn response_reader(&self) -> Result<&MvccReader> {
-        self.node_data().response_reader()
+        self.local_data().response_reader()
     }
 
-    fn node_data(&self) -> &dyn LocalData {
+    fn local_data(&self) -> &dyn LocalData {
         self.backend().local().expect("only a node has direct reads")
     }
 
@@ -184,7 +195,9 @@ fn check_reached<'a>(reader: &'a MvccReader, freshness: &Freshness) -> Result<&'
     Ok(reader)
 }
 
-/// Returns the known names of at least these members. A node makes no request for that.
+/// Returns the names of `members`, as far as they are known.
+///
+/// A node reads its own state. A client asks its member, and may receive further names.
 pub(crate) async fn member_names(
     context: &CallContext,
     members: VecSet<NodeId>,
@@ -210,11 +223,13 @@ pub(crate) async fn client_names(
     if let Some(local) = context.store.backend().local() {
         return Ok(local.clients_of(&Vec::from_iter(leased.iter().map(|kv| kv.lease()))));
     }
+
+    // A client sends the keys to its member, in parts that fit into a request.
     let keys = Vec::from_iter(leased.iter().map(|kv| Bytes::copy_from_slice(kv.record().key())));
     let longest = keys.iter().map(Bytes::len).max().unwrap_or(0);
-    let fitting = context.store.limits().max_request_bytes / (longest + size_of::<u64>());
+    let fitting_keys = context.store.limits().max_request_bytes / (longest + size_of::<u64>());
     let mut names = BTreeMap::new();
-    for keys in keys.chunks(fitting.clamp(1, MAX_NAMED_LEASES)) {
+    for keys in keys.chunks(fitting_keys.clamp(1, MAX_NAMED_LEASES)) {
         let request = Request::lookup(Lookup::ClientNames(keys.to_vec()));
         names.extend(context.submit::<Vec<(LeaseId, String)>>(request).await?);
     }

@@ -39,13 +39,13 @@ pub(super) fn check_fence_count(count: usize) -> Result<()> {
     )))
 }
 
-/// Runs steps that wait for other clients. Drops them and fails when a fence of `store` is lost.
+/// Runs steps that wait for other clients. Fails as soon as a fence of `store` is lost.
 pub(crate) async fn run_fenced<T>(
     store: &Store,
     steps: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let mut steps = pin!(steps);
-    let mut fence = store.scope().fence().map(|it| (it, it.lost()));
+    let mut fence = store.scope().fence().map(|fence| (fence, fence.lost()));
     poll_fn(|context| {
         if let Some((fence, lost)) = &mut fence
             && Pin::new(lost).poll(context).is_ready()
@@ -59,30 +59,35 @@ pub(crate) async fn run_fenced<T>(
 
 /// One generation of a key on the lease of a session, such as the key of a lock.
 ///
-/// Its holder can ask without I/O whether it is lost. A node reads its own state for that. A client
-/// has a pending request, to which its member responds when the key is gone.
+/// The holder can check without I/O whether the key is lost. On a node, the check reads the state
+/// of the node. A client keeps a request pending, to which its member responds when the key is
+/// gone.
 pub(crate) struct Fence {
     /// The handle through which the key was created.
     pub(crate) store: Store,
     pub(crate) session_ref: SessionRef,
-    /// Without the prefix of the store handle.
+    /// The key without the prefix of `store`.
     pub(crate) key: Bytes,
-    /// With the prefix of the store handle.
+    /// The key with the prefix of `store`, its create revision and its lease.
     pub(super) identity: KeyIdentity,
     /// Whether the key is known to be gone or is being deleted. Never becomes false again.
     is_removed: AtomicBool,
     /// The tasks to wake when `is_removed` becomes true, or when the member responds.
     removal_wakers: Arc<WakerSet>,
-    /// `None` on a node, and if the holder watches the key.
+    /// The request of a client for the loss of the key. `None` on a node, and if the holder
+    /// watches the key.
     lookup: Option<Mutex<KeyLookup>>,
+    /// Whether the holder watches the key itself, and reports its loss with `mark_removed`.
     is_watched_by_holder: bool,
 }
 
 /// The request with which a client waits until its key is gone.
 enum KeyLookup {
     Pending(PendingResponse),
-    /// After an error, the client cannot detect a loss, so the key counts as lost too.
-    Ended(Option<Error>),
+    /// The member has responded that the key is gone.
+    KeyGone,
+    /// The request has failed. The client can no longer detect a loss, so the key counts as lost.
+    Failed(Error),
 }
 
 impl Fence {
@@ -96,8 +101,8 @@ impl Fence {
         create_revision: Revision,
     ) -> Result<Self> {
         let fence = Self::watched_by_holder(store, session_ref, key, create_revision)?;
-        let lookup =
-            store.monitor_key(&fence.identity)?.map(|it| Mutex::new(KeyLookup::Pending(it)));
+        let response = store.monitor_key(&fence.identity)?;
+        let lookup = response.map(|response| Mutex::new(KeyLookup::Pending(response)));
         Ok(Self { lookup, is_watched_by_holder: false, ..fence })
     }
 
@@ -111,9 +116,11 @@ impl Fence {
         create_revision: Revision,
     ) -> Result<Self> {
         check_fence_count(store.scope().fences().count() + 1)?;
-        let full_key = store.scope().full_key(key.clone())?;
-        let lease = session_ref.lease();
-        let identity = KeyIdentity { key: full_key, create_revision, lease };
+        let identity = KeyIdentity {
+            key: store.scope().full_key(key.clone())?,
+            create_revision,
+            lease: session_ref.lease(),
+        };
         Ok(Self {
             store: store.clone(),
             session_ref,
@@ -158,6 +165,7 @@ impl Fence {
             || self.outer().is_some_and(|outer| outer.is_lost())
     }
 
+    /// Returns whether the key exists as far as this process knows, and records a loss if not.
     fn key_exists(&self) -> bool {
         if self.store.check_open().is_err() {
             return false;
@@ -190,6 +198,7 @@ impl Fence {
         if let Err(error) = self.store.scope().check_fences() {
             return error;
         }
+
         if let Some((job, _)) = JobKey::parse(&self.key) {
             let id = job.id.escape_ascii();
             let token = self.token();
@@ -198,8 +207,13 @@ impl Fence {
                  cancelled, its time limit has passed, or its session has ended"
             ));
         }
-        let directory = self.key.iter().rposition(|byte| *byte == b'/').unwrap_or(self.key.len());
-        let name = ReservedKey::parse(&self.key).map_or(self.key.slice(..directory), |it| it.name);
+
+        let name = if let Some(reserved) = ReservedKey::parse(&self.key) {
+            reserved.name
+        } else {
+            let last_slash = self.key.iter().rposition(|byte| *byte == b'/');
+            self.key.slice(..last_slash.unwrap_or(self.key.len()))
+        };
         let name = name.escape_ascii();
         let failure = self.lookup.as_ref().and_then(|lookup| lookup.lock().failure());
         let cause = if self.session_ref.is_lost() {
@@ -214,13 +228,16 @@ impl Fence {
 
     /// Returns a future that completes when the key, which existed at `revision`, may be gone.
     pub(crate) fn changed_after(self: &Arc<Self>, revision: Revision) -> Result<FenceChanged> {
-        let watch = || self.store.watch(self.key.clone()).from_revision(revision.next()).start();
+        let removal_waker = WakerSlot::new(&self.removal_wakers);
+        let watcher = if self.lookup.is_none() && !self.is_watched_by_holder {
+            Some(self.store.watch(self.key.clone()).from_revision(revision.next()).start()?)
+        } else {
+            None
+        };
         Ok(FenceChanged {
             fence: Arc::clone(self),
-            removal_waker: WakerSlot::new(&self.removal_wakers),
-            watcher: (self.lookup.is_none() && !self.is_watched_by_holder)
-                .then(watch)
-                .transpose()?,
+            removal_waker,
+            watcher,
             outer_lost: self.outer().map(Self::lost),
         })
     }
@@ -231,15 +248,19 @@ impl Fence {
         Notice::new(&self.store, async move {
             let until_lost = async {
                 loop {
-                    // The check sees this revision or a newer one, so no change is missed.
+                    // `is_lost` sees this revision or a newer one, and the wait below covers all
+                    // later revisions. So no change is missed.
                     let revision = fence.store.info().revision;
                     if fence.is_lost() {
                         return Ok(());
                     }
-                    drop(fence.changed_after(revision)?.await);
+                    // An error only ends the wait. The next iteration checks the key again.
+                    let _ = fence.changed_after(revision)?.await;
                 }
             };
-            drop(fence.session_ref.run(until_lost).await);
+            // An error means that the session has ended or that the key cannot be watched. The key
+            // counts as lost in both cases.
+            let _ = fence.session_ref.run(until_lost).await;
         })
     }
 
@@ -295,14 +316,17 @@ impl KeyLookup {
         let Poll::Ready(result) = Pin::new(response).poll(&mut Context::from_waker(&waker)) else {
             return true;
         };
-        *self = Self::Ended(result.err());
+        *self = match result {
+            Ok(_) => Self::KeyGone,
+            Err(error) => Self::Failed(error),
+        };
         false
     }
 
     fn failure(&self) -> Option<String> {
         match self {
-            Self::Ended(Some(error)) => Some(error.to_string()),
-            Self::Pending(_) | Self::Ended(None) => None,
+            Self::Failed(error) => Some(error.to_string()),
+            Self::Pending(_) | Self::KeyGone => None,
         }
     }
 }
@@ -316,6 +340,7 @@ pub(crate) struct FenceChanged {
     removal_waker: WakerSlot,
     /// `None` on a client, and if the holder watches the key.
     watcher: Option<Watcher>,
+    /// Completes when the outer fence is lost. `None` if there is no outer fence.
     outer_lost: Option<Notice>,
 }
 
@@ -324,7 +349,9 @@ impl Future for FenceChanged {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
         let Self { fence, removal_waker, watcher, outer_lost } = self.get_mut();
-        if outer_lost.as_mut().is_some_and(|lost| Pin::new(lost).poll(context).is_ready()) {
+        if let Some(outer_lost) = outer_lost
+            && Pin::new(outer_lost).poll(context).is_ready()
+        {
             fence.mark_removed();
         }
         // Set the waker first. Otherwise the key could be lost unnoticed after the check.

@@ -3,9 +3,10 @@
 #[cfg(test)]
 mod tests;
 
-use bytes::{Bytes, BytesMut};
 use std::mem;
 use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
 
 use super::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use super::fence::check_fence_count;
@@ -20,10 +21,14 @@ use crate::requests::Limits;
 use crate::state_machine::txn::{DeleteCommand, ExtendedPutCommand, PutCommand};
 use crate::state_machine::{Command, CommandResponse, Restriction};
 
-/// An upper bound for what the stamp of a client adds to a command: a name and three numbers.
+/// The maximum number of bytes that the stamp of a client adds to a command.
+///
+/// The stamp identifies the origin of the write, with a name and three numbers. It does not count
+/// towards `max_request_bytes`.
 const MAX_STAMP_BYTES: usize = 320;
 
-/// The number of operations that a client's transaction may have in any case.
+/// The number of operations that a member accepts in a client's transaction, even if `max_txn_ops`
+/// is lower.
 pub(crate) const MIN_RELAYED_TXN_OPS: usize = 8;
 
 /// Writes a value under a key. Created by [`Store::put`].
@@ -183,8 +188,11 @@ impl Method for PutMethod {
         if self.ttl.is_none() && !self.if_absent {
             return context.write(&Command::Put(put));
         }
-        let ttl = self.ttl.map(|ttl| effective_ttl(ttl, context.store.limits().min_ttl));
-        let ttl = ttl.transpose()?.unwrap_or(0);
+
+        let ttl = match self.ttl {
+            Some(ttl) => effective_ttl(ttl, context.store.limits().min_ttl)?,
+            None => 0,
+        };
         let scope = context.store.scope().lease_scope();
         let extended = ExtendedPutCommand { ttl, scope, if_absent: self.if_absent, put };
         extended.check()?;
@@ -316,12 +324,15 @@ pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMu
     let mut payload = command.encode();
     let scope = store.scope();
     scope.check_command(command)?;
-    let mut restriction = scope.access().map(|it| it.restriction(command)).unwrap_or_default();
+
+    let mut restriction =
+        scope.access().map(|access| access.restriction(command)).unwrap_or_default();
     if !matches!(command, Command::Grant { .. } | Command::Renew { .. }) {
         scope.check_fences()?;
         restriction.fences.extend(scope.fences().map(|fence| fence.identity.clone()));
     }
     restriction.append_to(&mut payload);
+
     check_request_size(payload.len(), &store.limits())?;
     store.backend().check_quota(command)?;
     Ok(payload)
@@ -339,8 +350,8 @@ fn check_request_size(bytes: usize, limits: &Limits) -> Result<()> {
 
 /// Encodes the command of a client for its member, with the same checks as [`encode_command`].
 ///
-/// `sent` is the restriction that the client has sent, with its stamp. It can only narrow the
-/// access of `store`.
+/// `store` is the restricted handle that serves the client. `sent` is the restriction that the
+/// client has sent, with its stamp. `sent` can only narrow the access of `store`.
 pub(crate) fn encode_relayed(
     store: &Store,
     command: &Command,
@@ -353,13 +364,16 @@ pub(crate) fn encode_relayed(
         access.check_maintenance("read attributes")?;
     }
     check_fence_count(sent.fences.len())?;
-    // The response reveals whether the key of a fence exists.
-    sent.fences.iter().try_for_each(|fence| store.scope().check_read_key(&fence.key))?;
+    // The response reveals whether the key of a fence exists, so the client needs read access.
+    for fence in &sent.fences {
+        store.scope().check_read_key(&fence.key)?;
+    }
     if let Command::Txn(txn) = command {
-        // The calls of locks use more operations than the lowest limit allows.
+        // Locks must work with every `max_txn_ops`, and their transactions have several operations.
         txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;
     }
     store.backend().check_quota(command)?;
+
     sent.attributes.extend(access.restriction(command).attributes);
     let mut payload = command.encode();
     sent.append_to(&mut payload);

@@ -172,15 +172,20 @@ impl Method for HashMethod {
             }
             _ => return Err(unexpected_response()),
         };
+
+        // A node only pins its history. The caller's thread computes the hash.
         let header = Header::new(store, history.revision());
         let at = self.at;
         Ok(Steps::of(async move {
             let mut progress = history.start_hash(at)?;
             loop {
                 if let Some(hash) = progress.step(STEP_KEYS) {
-                    let revision = hash.revision;
-                    let compacted = hash.compacted;
-                    return Ok(HashResponse { header, hash: hash.value, revision, compacted });
+                    return Ok(HashResponse {
+                        header,
+                        hash: hash.value,
+                        revision: hash.revision,
+                        compacted: hash.compacted,
+                    });
                 }
                 yield_now().await;
             }

@@ -107,9 +107,11 @@ impl Members {
     /// until the invitation expires. At most two members can join at the same time: the call
     /// for a third one fails with [`is_overloaded`](Error::is_overloaded).
     pub fn invite(&self, name: impl Into<String>, address: impl Into<String>) -> Call<NodeId> {
-        let name = name.into();
-        let address = address.into();
-        self.add(InviteCommand { name, address, ..InviteCommand::default() })
+        self.add(InviteCommand {
+            name: name.into(),
+            address: address.into(),
+            ..InviteCommand::default()
+        })
     }
 
     /// Like [`invite`](Self::invite), but the member stays a learner until it is
@@ -119,10 +121,12 @@ impl Members {
         name: impl Into<String>,
         address: impl Into<String>,
     ) -> Call<NodeId> {
-        let name = name.into();
-        let address = address.into();
-        let stays_learner = true;
-        self.add(InviteCommand { name, address, stays_learner, ..InviteCommand::default() })
+        self.add(InviteCommand {
+            name: name.into(),
+            address: address.into(),
+            stays_learner: true,
+            ..InviteCommand::default()
+        })
     }
 
     /// Adds a member that replaces `old`, and returns its id. See [`invite`](Self::invite).
@@ -140,10 +144,12 @@ impl Members {
         name: impl Into<String>,
         address: impl Into<String>,
     ) -> Call<NodeId> {
-        let name = name.into();
-        let address = address.into();
-        let replaces = Some(old);
-        self.add(InviteCommand { name, address, replaces, ..InviteCommand::default() })
+        self.add(InviteCommand {
+            name: name.into(),
+            address: address.into(),
+            replaces: Some(old),
+            ..InviteCommand::default()
+        })
     }
 
     /// Removes a member permanently, or withdraws its invitation.
@@ -155,9 +161,10 @@ impl Members {
         Call::new(&self.store, async move |context| {
             let is_own = context.store.info().member == id;
             match change(&context, MemberChange::Remove { id }).await {
+                Ok(_) => Ok(()),
                 // A member learns of its own removal only from the reply that halts it.
                 Err(error) if is_own && error.is_removed() => Ok(()),
-                result => result.map(drop),
+                Err(error) => Err(error),
             }
         })
     }
@@ -193,7 +200,8 @@ impl Members {
         let address = address.into();
         Call::new(&self.store, async move |context| {
             check_argument("the address", &address, MAX_ADDRESS_BYTES)?;
-            change(&context, MemberChange::Move { id, address }).await.map(drop)
+            change(&context, MemberChange::Move { id, address }).await?;
+            Ok(())
         })
     }
 
@@ -247,7 +255,8 @@ impl Members {
                 let text = format!("voters is {count}: it must be 1 to {MAX_MEMBERS}");
                 return Err(Error::invalid(text));
             }
-            change(&context, MemberChange::SetVoters { count }).await.map(drop)
+            change(&context, MemberChange::SetVoters { count }).await?;
+            Ok(())
         })
     }
 
@@ -261,14 +270,18 @@ impl Members {
     pub fn may_stop(&self, id: NodeId) -> Call<bool> {
         Call::new(&self.store, async move |context| {
             match change(&context, MemberChange::CheckStop { id }).await {
+                Ok(_) => Ok(true),
                 Err(error) if error.is_no_quorum() => Ok(false),
-                result => result.map(|_| true),
+                Err(error) => Err(error),
             }
         })
     }
 
     fn change(&self, request: MemberChange) -> Call<()> {
-        Call::new(&self.store, async move |context| change(&context, request).await.map(drop))
+        Call::new(&self.store, async move |context| {
+            change(&context, request).await?;
+            Ok(())
+        })
     }
 
     fn add(&self, invite: InviteCommand) -> Call<NodeId> {
@@ -332,9 +345,8 @@ impl fmt::Debug for MemberWatcher {
 
 /// Requests a change, and returns the member that it concerns.
 async fn change(context: &CallContext, change: MemberChange) -> Result<NodeId> {
-    // The size limit and the quota of the caller's data do not apply.
+    // This bypasses `encode_command`: the size limit and the quota apply only to the caller's data.
     let payload = Command::ChangeMembers(Box::new(change)).encode();
-
     changed_member(context.submit_write(Request::Write(payload)).await?)
 }
 

@@ -5,9 +5,10 @@
 //! operations of transactions, with the same options (`txn/ops.rs`). Calls that consist of
 //! several requests are in `call.rs`.
 //!
-//! A read runs on the caller's thread and uses the state of this member. If that state may be too
-//! old, the read first sends one request to the node, which completes when the state is recent
-//! enough. Watchers and caches read the state of this member too.
+//! On a node, a read runs on the caller's thread and uses the state of this member. If that state
+//! may be too old, the read first sends one request to the node, which completes when the state is
+//! recent enough. Watchers and caches read the state of this member too. A client sends each read
+//! to its member instead.
 //!
 //! # Invariants
 //!
@@ -21,8 +22,9 @@
 //! - Dropping a future does not cancel its request. A write that was submitted may still be
 //!   applied, at most once.
 //! - No builder reads, changes or returns a key that its scope has not translated (`scope.rs`).
-//! - This module has no threads, timers or locks of its own. It works with every
-//!   [`Backend`](crate::requests::Backend). Only `direct_reads.rs` asks for its kind.
+//! - This module has no threads or timers of its own. It works with every
+//!   [`Backend`](crate::requests::Backend). Only `direct_reads.rs` asks whether the backend is a
+//!   node or a client.
 
 mod access;
 mod attributes;

@@ -157,7 +157,8 @@ impl ReadQuery for GetQuery {
     ) -> Result<Steps<GetResponse>> {
         let (read_revision, kv, missing) = loop {
             let (revision, mut kv) = reader.get(&self.key, self.at)?;
-            // If the revision has been freed just now, the next attempt fails or reads a newer one.
+            // `fill_cached` fails if garbage collection has just freed the revision. The next
+            // attempt then reads a newer revision, or fails if the caller has requested this one.
             if let Ok(missing) = reader.fill_cached(revision, &mut kv) {
                 break (revision, kv, missing);
             }
@@ -354,6 +355,7 @@ impl ReadQuery for Query {
         reader: &MvccReader,
         deadline: Option<Instant>,
     ) -> Result<Steps<RangeResponse>> {
+        // The header has the current revision, also for a read of an older one.
         let current = self.at.map(|_| reader.revision());
         read_in_steps(store, reader, self, deadline, move |store, page| {
             range_response(store, page.revision.max(current.unwrap_or_default()), page)
@@ -367,11 +369,11 @@ impl From<RangeRead> for Op {
     }
 }
 
-/// Only for a transaction that is [read-only](TxnCommand::is_read_only).
+/// A transaction can run as a read only if it is [read-only](TxnCommand::is_read_only).
 impl ReadQuery for TxnCommand {
     type Response = TxnCommandResponse;
 
-    /// The keys have the prefix of the scope already.
+    /// Only checks the access, because the keys have the prefix of the scope already.
     fn prepare(&mut self, store: &Store) -> Result<()> {
         store.scope().check_txn(self)
     }

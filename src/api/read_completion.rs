@@ -36,7 +36,7 @@ impl Store {
         Ok(())
     }
 
-    /// Returns a response with the values that are `missing` in it, unless it is too large.
+    /// Loads the `missing` values into `response`. Fails if the response is too large for a client.
     pub(crate) async fn load_values<T: KeyValues>(
         &self,
         mut response: T,
@@ -47,6 +47,7 @@ impl Store {
         self.fill_stubs(response, missing, deadline).await
     }
 
+    /// Requests the `missing` values from the node, and puts them in place of their stubs.
     async fn fill_stubs<T: KeyValues>(
         &self,
         mut result: T,
@@ -54,8 +55,8 @@ impl Store {
         deadline: Option<Instant>,
     ) -> Result<T> {
         if let Some(missing) = missing {
-            result
-                .replace_stubs(Vec::from_response(self.request_values(missing, deadline)?.await?)?);
+            let response = self.request_values(missing, deadline)?.await?;
+            result.replace_stubs(Vec::from_response(response)?);
         }
         Ok(result)
     }
@@ -77,9 +78,10 @@ impl Store {
         })
     }
 
-    /// Provides the values that the next step of a read needs. The read pins `oldest`.
+    /// Loads the values that the next step of `read` needs, and passes them to `read`.
     ///
-    /// If that revision is lost, this provides nothing, and the next step notices the loss.
+    /// `oldest` is the oldest revision that the read has pinned. If garbage collection has freed
+    /// that revision nevertheless, this loads nothing, and the next step detects the loss.
     pub(crate) async fn provide_values(
         &self,
         read: &mut (impl NeedsValues + Send),
@@ -95,12 +97,13 @@ impl Store {
         Ok(())
     }
 
-    /// Returns what the watchers of this node use to ask for values.
+    /// Returns the function with which the watchers of this node request values from the disk.
     pub(crate) fn value_loader(&self) -> ValueLoader {
         let backend = Arc::downgrade(self.backend());
         Box::new(move |missing| {
             let pending = Weak::upgrade(&backend).ok_or_else(Error::closed).and_then(|backend| {
-                // A watcher has one request at a time, and must not end because the node is busy.
+                // The limits on pending requests do not apply: a watcher has only one request at a
+                // time, and must not end because the node is busy.
                 let request = Request::Values { missing, is_limited: false };
                 submit(&*backend, request, backend.limits().request_timeout)
             });
@@ -109,7 +112,7 @@ impl Store {
     }
 }
 
-/// Submits a request, and leaves the event loop to the node, because the caller may hold locks.
+/// Submits a request without running the event loop on this thread, which may hold locks.
 fn submit(backend: &dyn Backend, request: Request, timeout: Duration) -> Result<PendingResponse> {
     let (submission, receiver) = Submission::new(request, timeout);
     backend.submit(submission, SubmitMode::Deferred)?;

@@ -29,7 +29,7 @@ pub(crate) trait ReadQuery: Unpin {
 
     /// Runs the query. The state is as recent as the caller requires. Called once.
     ///
-    /// `deadline` is that of the call. It limits the wait for values from the disk.
+    /// `deadline` is the deadline of the call. It limits the wait for values from the disk.
     fn run(
         &mut self,
         store: &Store,
@@ -40,11 +40,11 @@ pub(crate) trait ReadQuery: Unpin {
     /// Returns the request that a client sends instead of running the query.
     fn to_lookup(&self, freshness: Freshness) -> Lookup;
 
-    /// Converts the response to that request.
+    /// Converts the response to the request of [`to_lookup`](Self::to_lookup).
     fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Self::Response>>;
 }
 
-/// Runs the first step of a read, and returns the others. `convert` receives the result.
+/// Runs the first step of a read, and returns the remaining steps. `convert` receives the result.
 pub(crate) fn read_in_steps<Q, R>(
     store: &Store,
     reader: &MvccReader,
@@ -59,6 +59,7 @@ where
     if let Some((output, missing)) = step(&mut read, query, reader)? {
         return Ok(store.finish_read(output, missing, deadline, convert));
     }
+
     let store = store.clone();
     let query = query.clone();
     Ok(Steps::of(async move {
@@ -80,9 +81,11 @@ fn step<Q: ReadInSteps>(
     reader: &MvccReader,
 ) -> Result<Option<(Q::Output, Option<MissingValues>)>> {
     let Some(mut output) = read.step(query, reader, STEP_KEYS)? else { return Ok(None) };
-    // If the revision has been freed just now, the read starts again.
-    let missing = reader.fill_cached(read.oldest_revision(), &mut output).ok();
-    Ok(missing.map(|missing| (output, missing)))
+    match reader.fill_cached(read.oldest_revision(), &mut output) {
+        Ok(missing) => Ok(Some((output, missing))),
+        // Garbage collection has just freed the revision. The next step starts the read again.
+        Err(_) => Ok(None),
+    }
 }
 
 impl<Q> Read<Q> {
@@ -91,7 +94,7 @@ impl<Q> Read<Q> {
     }
 }
 
-/// Implements the options of [`Get`](crate::kv::Get) for the freshness of another read.
+/// Gives a read the freshness options of [`Get`](crate::kv::Get), such as `serializable`.
 macro_rules! impl_freshness_options {
     ($read:ident) => {
         impl $read {

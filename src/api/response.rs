@@ -128,7 +128,8 @@ pub struct EnqueueResponse {
 }
 
 impl EnqueueResponse {
-    /// `id` is that of the command, which is empty if the cluster generates one.
+    /// Creates the response. `id` is the job id in the command, which is empty if the cluster
+    /// generates the id.
     pub(crate) fn new(store: &Store, id: &[u8], outcome: JobOutcome) -> Self {
         let JobOutcome { revision, position, has_changed } = outcome;
         let id = match id {

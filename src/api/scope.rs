@@ -32,15 +32,17 @@ pub(crate) struct Scope {
 #[derive(Clone, Default, PartialEq, Eq)]
 struct ScopeBounds {
     prefix: Bytes,
-    /// Its keys include the prefix.
+    /// `None` if the handle is not restricted. The ranges of the access include the prefix.
     access: Option<Arc<Access>>,
-    /// The name under which the writes of the handle wait for their turn.
+    /// The name that [`Store::with_share`](crate::Store::with_share) has set. A busy node gives
+    /// the writes of each name an equal share.
     share: Option<Bytes>,
     /// The innermost fence. [`Fence::outer`] returns the next fence.
     fence: Option<Arc<Fence>>,
 }
 
 impl Scope {
+    /// Returns a copy of this scope to which `change` was applied.
     fn with(&self, change: impl FnOnce(&mut ScopeBounds)) -> Self {
         let mut bounds = self.bounds.as_deref().cloned().unwrap_or_default();
         change(&mut bounds);
@@ -65,7 +67,11 @@ impl Scope {
 
     /// Fails if this process knows that a fence is lost.
     pub(crate) fn check_fences(&self) -> Result<()> {
-        self.fence().filter(|fence| fence.is_lost()).map_or(Ok(()), |fence| Err(fence.lost_error()))
+        // `is_lost` also checks the outer fences.
+        match self.fence() {
+            Some(fence) if fence.is_lost() => Err(fence.lost_error()),
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn with_share(&self, name: Bytes) -> Self {
@@ -81,7 +87,9 @@ impl Scope {
         self.with(|bounds| bounds.prefix = self.add_prefix(prefix))
     }
 
-    /// Returns this scope with only what `access` allows too. Its keys lack the prefix.
+    /// Returns a scope that allows only what both this scope and `access` allow.
+    ///
+    /// The ranges of `access` do not include the prefix of this scope.
     pub(crate) fn restricted(&self, access: Access) -> Self {
         let access = access.add_prefix(&self.lease_scope());
         let access = match self.access() {
@@ -120,7 +128,7 @@ impl Scope {
         self.access().map_or(Ok(()), |access| access.check_command(command))
     }
 
-    /// Fails unless the handle may maintain the store. `action` completes "may not".
+    /// Fails unless the handle may maintain the store. In the error, `action` follows "may not".
     pub(crate) fn check_maintenance(&self, action: &str) -> Result<()> {
         self.access().map_or(Ok(()), |access| access.check_maintenance(action))
     }
@@ -129,16 +137,17 @@ impl Scope {
         self.access().map_or(Ok(()), |access| access.check_administration(action))
     }
 
-    /// Returns the full keys that the access of the handle may read.
+    /// Returns the keys that the access of the handle may read. They include the prefix.
     pub(crate) fn readable(&self) -> RangeSet {
-        self.access().map_or_else(|| RangeSet::of(&KeyRange::all()), |it| it.readable.clone())
+        self.access()
+            .map_or_else(|| RangeSet::of(&KeyRange::all()), |access| access.readable.clone())
     }
 
     pub(crate) fn may_administer(&self) -> bool {
         self.check_administration("").is_ok()
     }
 
-    /// Returns the leases that the handle may list.
+    /// Returns the filter that selects the leases that the handle may list.
     pub(crate) fn lease_filter(&self) -> LeaseFilter {
         let scope = self.lease_scope();
         match self.access() {
@@ -235,6 +244,7 @@ impl Scope {
         joined.freeze()
     }
 
+    /// Returns the prefix, or `None` if it is empty.
     fn own_prefix(&self) -> Option<&Bytes> {
         self.bounds.as_ref().map(|bounds| &bounds.prefix).filter(|prefix| !prefix.is_empty())
     }

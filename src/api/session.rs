@@ -21,8 +21,9 @@ use crate::api::lease::{effective_ttl, renew_command};
 use crate::base::ids::LeaseId;
 use crate::base::waker_set::WakerSlot;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{LeaseOpened, LeaseOpening, ManagedLease, closing_error};
-use crate::requests::{Request, Submission, SubmitMode};
+use crate::requests::{
+    LeaseOpened, LeaseOpening, ManagedLease, Request, Submission, SubmitMode, closing_error,
+};
 use crate::state_machine::{Command, CommandResponse, Rejection};
 
 /// A request that opens a [`Session`], created by [`Store::session`](crate::Store::session).
@@ -68,7 +69,9 @@ impl_call!(OpenSession -> Session);
 #[derive(Debug)]
 pub(crate) struct OpenMethod {
     ttl: Duration,
+    /// The existing lease to adopt. `None` to grant a new lease.
     adopted: Option<LeaseId>,
+    /// Whether the lease is tied to this process: see [`OpenSession::end_on_crash`].
     is_tied: bool,
     /// The deadline of the call, after it has started.
     deadline: crate::base::time::Instant,
@@ -171,16 +174,20 @@ impl Method for OpenMethod {
             LeaseOpened::Managed(unclaimed) => {
                 let session_ref =
                     SessionRef { store: store.unfenced(), managed_lease: unclaimed.claim() };
-                if let Some(lease) = self.adopted.filter(|_| session_ref.managed_lease.is_tied) {
+                if let Some(lease) = self.adopted
+                    && session_ref.managed_lease.is_tied
+                {
                     session_ref.end();
                     return Err(Error::invalid(format!(
                         "lease {lease} ends with the process that granted it, and cannot be \
                          adopted: open a new session"
                     )));
                 }
+
                 let owner = Arc::new(SessionOwner(session_ref.clone()));
                 let session = Session { session_ref, _owner: Some(owner) };
-                // The TTL counts from the request, which can have waited long for a leader.
+                // The TTL counts from the request, which may have waited long for a leader. If too
+                // little of it is left, drop this session and open another one.
                 if self.adopted.is_none() && session.session_ref.remaining() < session.ttl() / 3 {
                     let timeout = self.deadline.since(store.now());
                     let mut again = store.session(self.ttl).timeout(timeout);
@@ -230,7 +237,7 @@ pub struct Session {
     _owner: Option<Arc<SessionOwner>>,
 }
 
-/// Ends a session when it is dropped. The clones of the session share it.
+/// Ends a session when it is dropped. All clones of a [`Session`] share one owner.
 struct SessionOwner(SessionRef);
 
 impl Session {
@@ -283,7 +290,8 @@ impl Session {
     pub fn lost(&self) -> Notice {
         let session_ref = self.session_ref.clone();
         Notice::new(&self.session_ref.store, async move {
-            drop(session_ref.run(pending::<Result<()>>()).await);
+            // The steps never complete, so the only result is the error for the end of the session.
+            let _ = session_ref.run(pending::<Result<()>>()).await;
         })
     }
 
@@ -318,10 +326,12 @@ impl Session {
             if !self.session_ref.end() {
                 return Ok(());
             }
-            // After an error the node revokes the lease, as for a dropped session.
-            self.revoke(&context)
-                .await
-                .inspect_err(|_| self.session_ref.managed_lease.revoke_later())
+            let result = self.revoke(&context).await;
+            if result.is_err() {
+                // Leave the revocation to the backend, as for a dropped session.
+                self.session_ref.managed_lease.revoke_later();
+            }
+            result
         })
     }
 
@@ -351,11 +361,11 @@ impl Session {
 
 impl fmt::Debug for Session {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut session = f.debug_struct("Session");
-        session
-            .field("lease", &self.session_ref.managed_lease.lease())
-            .field("ttl", &self.session_ref.managed_lease.ttl());
-        session.field("remaining", &self.remaining()).finish_non_exhaustive()
+        f.debug_struct("Session")
+            .field("lease", &self.lease())
+            .field("ttl", &self.ttl())
+            .field("remaining", &self.remaining())
+            .finish_non_exhaustive()
     }
 }
 
@@ -383,9 +393,9 @@ pub(crate) struct SessionRef {
 impl SessionRef {
     /// Returns a reference to a session that can attach keys in the scope of `store` to its lease.
     ///
-    /// Fails if the session belongs to another node, or if its lease belongs to another scope.
+    /// Fails if the session belongs to another backend, or if its lease belongs to another scope.
     pub(crate) fn new(store: &Store, session: &Session) -> Result<Self> {
-        if !store.is_on_node_of(&session.session_ref.store) {
+        if !store.shares_backend_with(&session.session_ref.store) {
             return Err(Error::invalid("the session belongs to a different node than the store"));
         }
         if !store.scope().can_use_lease_of(session.session_ref.managed_lease.scope()) {
@@ -399,7 +409,7 @@ impl SessionRef {
         self.managed_lease.lease()
     }
 
-    /// Lets the node renew the session only for `span` from now, until the next call.
+    /// Makes the backend stop renewing the session after `span`, unless this is called again.
     pub(crate) fn renew_for(&self, span: Duration) {
         self.managed_lease.renew_until(self.store.now().after(span));
     }
@@ -428,7 +438,7 @@ impl SessionRef {
 
     /// Returns the deadline of the session, for a key that is attached to its lease.
     ///
-    /// If the key is lost or the lease is tied, the returned time is never in the future.
+    /// If the key is lost, or if the session ends on a crash, the time is never in the future.
     pub(crate) fn valid_until(&self, is_lost: impl FnOnce() -> bool) -> Instant {
         let deadline = self.managed_lease.deadline();
         // Read the clock only after this check. Otherwise the key could be lost in between, and the

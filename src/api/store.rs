@@ -4,13 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::Access;
 use crate::api::call::MethodCall;
 use crate::api::read_query::Read;
 use crate::api::{
-    Attributes, CacheBuilder, CacheQuery, Call, ChunkedRead, ChunksQuery, Compact, CompactMethod,
-    Delete, DeleteMethod, Get, GetQuery, Grant, GrantMethod, HashMethod, HashRead, Header,
-    KeepAliveResponse, LeasesResponse, OpenMethod, OpenSession, Put, PutMethod, RangeRead,
+    Access, Attributes, CacheBuilder, CacheQuery, Call, ChunkedRead, ChunksQuery, Compact,
+    CompactMethod, Delete, DeleteMethod, Get, GetQuery, Grant, GrantMethod, HashMethod, HashRead,
+    Header, KeepAliveResponse, LeasesResponse, OpenMethod, OpenSession, Put, PutMethod, RangeRead,
     RevokeResponse, Scope, TimeToLive, TimeToLiveMethod, Transact, Transaction, Txn, Watch,
     WatchSet, keep_alive, leases, revoke,
 };
@@ -210,8 +209,9 @@ impl Store {
     /// Renews a lease once, for its whole TTL.
     ///
     /// The renewal is replicated, so it survives a leader change. Renewals that callers request
-    /// through one member at about the same time share one log entry, unless they use a
-    /// [scoped](Self::scoped) handle.
+    /// through one member at about the same time share one log entry, unless they use a handle
+    /// that is [scoped](Self::scoped) or [restricted](Self::restricted), or has a
+    /// [share](Self::with_share).
     ///
     /// # Errors
     ///
@@ -269,6 +269,7 @@ impl Store {
         self.cache_of(self.watch(range.clone()), range)
     }
 
+    /// Creates a cache that follows `watch`, which must be a watch of `range`.
     pub(super) fn cache_of(&self, watch: Watch, range: KeyRange) -> CacheBuilder {
         CacheBuilder { call: MethodCall::new(self, Read::new(CacheQuery::new(watch, range))) }
     }

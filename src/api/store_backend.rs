@@ -23,7 +23,10 @@ impl Store {
         Self { backend: Arc::clone(&self.backend), scope }
     }
 
-    /// Returns this handle without its fences, for releases and for the reads within a call.
+    /// Returns this handle without its fences.
+    ///
+    /// A release uses such a handle, because it must work after a fence is lost. So do the reads
+    /// within a call, because a fenced handle would turn a read-only transaction into a write.
     pub(crate) fn unfenced(&self) -> Self {
         self.with_scope(self.scope.with_fence(None))
     }
@@ -33,7 +36,7 @@ impl Store {
     }
 
     /// Returns whether both handles use the same node or client.
-    pub(crate) fn is_on_node_of(&self, other: &Self) -> bool {
+    pub(crate) fn shares_backend_with(&self, other: &Self) -> bool {
         std::ptr::addr_eq(Arc::as_ptr(&self.backend), Arc::as_ptr(&other.backend))
     }
 
@@ -50,7 +53,7 @@ impl Store {
         &self.scope
     }
 
-    /// Submits a request that is no write, in a batch with those of other tasks.
+    /// Submits a request that is not a write, in a batch with those of other tasks.
     pub(crate) async fn submit<R: FromResponse>(
         &self,
         request: Request,
@@ -108,10 +111,10 @@ impl Store {
         u32::try_from(number % (1 << 32)).expect("the remainder has 32 bits")
     }
 
-    /// Returns a new name: the member or the client, "-" and a number, both hexadecimal.
+    /// Returns a new name: the id of the member or the client, "-" and a number, in hexadecimal.
     ///
-    /// Only the id of a client begins with 0. After a restart, the numbers start again at the
-    /// current revision.
+    /// The name of a client begins with 0, so it differs from all names of members. The number is
+    /// at least the current revision, which is where the numbers start again after a restart.
     pub(crate) fn unique_name(&self) -> String {
         let info = self.info();
         let number = self.backend.lease_releases().unique_number(info.revision.get());

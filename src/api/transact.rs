@@ -7,7 +7,7 @@
 //! [`Isolation::ReadCommitted`], which disables the checks.
 //!
 //! The response that reports a conflict has a revision after the conflicting write, so the next
-//! attempt sees that write. Of several conflicting transactions one always commits, so there is
+//! attempt sees that write. If several transactions conflict, one of them commits, so there is
 //! always progress.
 
 #[cfg(test)]
@@ -114,7 +114,7 @@ pub enum Isolation {
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Transact<F> {
     store: Store,
-    /// Shared with `attempts`, which exists before the caller sets them.
+    /// The future in `attempts` is created before the caller sets the options, so it shares them.
     options: Arc<Mutex<TransactOptions>>,
     /// `None` after the request has completed. A completed request never starts again.
     attempts: Option<Pin<Box<F>>>,
@@ -182,6 +182,7 @@ where
         if result.is_err() {
             tx.rollback();
         }
+
         let Some(txn) = tx.into_txn(isolation).await? else { continue };
         let response = commit(&store, txn, &options).await?;
         if response.succeeded {
@@ -189,6 +190,7 @@ where
             return result.map(|value| TransactResponse { header, value, attempts });
         }
     }
+
     let text = format!("all attempts conflicted with other writes (limit {max_attempts})");
     Err(Error::new(ErrorKind::Conflict, text).into())
 }

@@ -34,7 +34,8 @@ pub(crate) fn contain_panic(name: &str, application_code: impl FnOnce()) {
         // This calls the `tracing` subscriber, which may be the code that has panicked.
         let log =
             || tracing::error!(panic, code = name, "application code panicked: the node continues");
-        drop(catch_unwind(AssertUnwindSafe(log)));
+        // A second panic cannot be reported anywhere.
+        let _ = catch_unwind(AssertUnwindSafe(log));
     }
 }
 
@@ -62,7 +63,8 @@ pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> &str {
 /// A slow subscriber therefore does not block the threads that wait for the lock.
 pub(crate) fn log_event(event: impl FnOnce() + 'static) {
     if EVENT_DELAY.get() == EventDelay::Off {
-        return log_now(Box::new(event));
+        log_now(Box::new(event));
+        return;
     }
     EVENT_DELAY.set(EventDelay::Used);
     // While a thread ends, its list may be gone already. The event is then lost.
@@ -77,8 +79,10 @@ pub(crate) fn start_event_delay() {
 /// Returns the delayed events. The caller must drop them after it has released the driver lock.
 pub(crate) fn stop_event_delay() -> DelayedEvents {
     let has_events = EVENT_DELAY.replace(EventDelay::Off) == EventDelay::Used;
-    let events = has_events.then(|| DELAYED_EVENTS.try_with(RefCell::take));
-    DelayedEvents(events.and_then(Result::ok).unwrap_or_default())
+    if !has_events {
+        return DelayedEvents(Vec::new());
+    }
+    DelayedEvents(DELAYED_EVENTS.try_with(RefCell::take).unwrap_or_default())
 }
 
 /// Events that are logged when this is dropped.

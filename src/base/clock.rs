@@ -1,4 +1,7 @@
-//! The clock of a node or a client. No other code reads the system's monotonic clock.
+//! The monotonic clock, which nodes and clients alike use for their timeouts and deadlines.
+//!
+//! Each node and each client starts its own clock, so an [`Instant`] of one means nothing to
+//! another. No other code reads the system's monotonic clock.
 
 use std::time::Duration;
 

@@ -303,7 +303,8 @@ pub(crate) use impl_encode;
 impl Encode for u64 {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         if out.format() == IntegerFormat::FixedWidth {
-            return out.buffer().put_u64_le(*self);
+            out.buffer().put_u64_le(*self);
+            return;
         }
         let out = out.buffer();
         let mut rest = *self;
@@ -324,7 +325,8 @@ impl Encode for u64 {
             let bits = Self::from(byte & 0x7f);
             number |= bits << shift;
             if byte < 0x80 {
-                // The last byte is 0 only if it is also the first, and no bit is beyond the 64th.
+                // Reject a needless zero byte at the end, and bits beyond the 64th. Otherwise a
+                // number would have several encodings.
                 let is_valid = (byte > 0 || shift == 0) && bits << shift >> shift == bits;
                 return if is_valid { Ok(number) } else { Err(Malformed { what }) };
             }
@@ -334,6 +336,9 @@ impl Encode for u64 {
 }
 
 /// Implements [`Encode`] for types that are encoded as another type.
+///
+/// Each line has a type, a name for the value, the conversion to the other type, and the conversion
+/// back, which returns `None` for an invalid value.
 macro_rules! impl_encode_as {
     ($as:ty: $($type:ty: $value:ident => $to:expr, $from:expr;)+) => {$(
         impl Encode for $type {
@@ -413,11 +418,14 @@ impl Encode for Bytes {
 impl<T: Encode> Encode for Option<T> {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         self.is_some().encode_to(out);
-        self.iter().for_each(|value| value.encode_to(out));
+        if let Some(value) = self {
+            value.encode_to(out);
+        }
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        bool::decode_from(reader, what)?.then(|| T::decode_from(reader, what)).transpose()
+        let is_some = bool::decode_from(reader, what)?;
+        if is_some { T::decode_from(reader, what).map(Some) } else { Ok(None) }
     }
 }
 
@@ -460,7 +468,8 @@ fn decode_items<T: Encode>(
         // Compact items can be far larger in memory, so allocate only for those that exist.
         IntegerFormat::Compact => (usize::decode_from(reader, what)?, 0),
         IntegerFormat::FixedWidth => {
-            reader.count(T::MIN_BYTES, what).map(|count| (count, count))?
+            let count = reader.count(T::MIN_BYTES, what)?;
+            (count, count)
         }
     };
     reader.max_items = reader.max_items.checked_sub(count).ok_or(Malformed { what })?;
@@ -488,6 +497,7 @@ macro_rules! impl_encode_list {
 
 impl_encode_list!(Vec, VecDeque);
 
+/// Implements [`Encode`] for maps: the number of entries, then the entries, ascending by key.
 macro_rules! impl_encode_map {
     ($($map:ident),+) => {$(
         impl<K: Encode + Ord, V: Encode> Encode for $map<K, V> {

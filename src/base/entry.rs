@@ -43,7 +43,7 @@ impl Entry {
 
 /// Shared memory for the data of small entries, which saves an allocation for each.
 ///
-/// A page is freed when all copies in it are dropped, so they should live about equally long.
+/// A page is freed when all copies in it are dropped, so the copies should have similar lifetimes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EntryPages {
     /// The free space of the current page. It has a capacity, but contains no data.

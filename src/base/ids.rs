@@ -147,7 +147,7 @@ impl BootId {
         u64::from(self.random) << 32 | u64::from(self.count)
     }
 
-    /// Returns whether the directory went back in time, if it runs this boot after `earlier`.
+    /// Returns whether this boot, seen after `earlier`, shows that the directory went back in time.
     pub fn contradicts(self, earlier: Self) -> bool {
         self.count <= earlier.count && self != earlier
     }

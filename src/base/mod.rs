@@ -14,6 +14,7 @@ pub mod members;
 mod park;
 pub mod random;
 pub mod send_window;
+pub mod status;
 pub mod sync;
 pub mod time;
 pub mod vec_map;

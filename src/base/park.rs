@@ -1,4 +1,6 @@
-//! Blocking a caller's thread. This is not in `clock.rs`, which the thread tests replace.
+//! Blocks a caller's thread until it is woken or its deadline has passed.
+//!
+//! This code is not in `clock.rs`, because the thread tests replace that file and keep this one.
 
 use std::time::Duration;
 

@@ -6,8 +6,9 @@ use crate::base::time::Instant;
 
 /// Allows as much work in flight as was sent and delivered in the last half election timeout.
 ///
-/// Urgent work therefore waits less than that for earlier work, even on a slow link or disk. On a
-/// fast one, the window doubles with each round trip, like the slow start of TCP.
+/// Urgent work therefore waits less than half an election timeout for earlier work, even on a slow
+/// link or disk. With a fast receiver, the window doubles with each round trip, like the slow start
+/// of TCP.
 ///
 /// The delivery of older work does not count. Acknowledgements that have waited in a queue arrive
 /// together, and would make a slow link look fast.
@@ -16,25 +17,29 @@ pub struct SendWindow {
     min: usize,
     max: usize,
     in_flight: usize,
-    /// What was sent in the current and in the previous quarter of an election timeout.
-    sent: [usize; 2],
+    /// The work sent in the current period, which lasts a quarter of an election timeout.
+    sent_now: usize,
+    /// The work sent in the previous period.
+    sent_before: usize,
+    /// The start of the current period.
     since: Instant,
 }
 
 impl SendWindow {
     pub fn new(min: usize, max: usize) -> Self {
-        Self { min, max, in_flight: 0, sent: [0; 2], since: Instant::default() }
+        Self { min, max, in_flight: 0, sent_now: 0, sent_before: 0, since: Instant::default() }
     }
 
     /// Returns how much more work may be sent now.
     pub fn room(&self) -> usize {
         // Work is delivered in about the order in which it was sent.
-        let delivered = self.sent[0].saturating_add(self.sent[1]).saturating_sub(self.in_flight);
+        let delivered =
+            self.sent_now.saturating_add(self.sent_before).saturating_sub(self.in_flight);
         self.min.saturating_add(delivered).min(self.max).saturating_sub(self.in_flight)
     }
 
     pub fn on_sent(&mut self, amount: usize) {
-        self.sent[0] = self.sent[0].saturating_add(amount);
+        self.sent_now = self.sent_now.saturating_add(amount);
         self.in_flight = self.in_flight.saturating_add(amount);
     }
 
@@ -42,18 +47,19 @@ impl SendWindow {
         self.in_flight = self.in_flight.saturating_sub(amount);
     }
 
-    /// Ends work that says nothing about the speed of the receiver.
+    /// Removes failed work from the window. Unlike a delivery, it does not enlarge the window.
     pub fn on_failed(&mut self, amount: usize) {
         self.on_delivered(amount);
-        self.sent = self.sent.map(|sent| sent.saturating_sub(amount));
+        self.sent_now = self.sent_now.saturating_sub(amount);
+        self.sent_before = self.sent_before.saturating_sub(amount);
     }
 
     /// Forgets the work that was sent too long ago.
     pub fn advance(&mut self, now: Instant, election_timeout: Duration) {
         let age = now.since(self.since);
         if age >= election_timeout / 4 {
-            let previous = if age < election_timeout / 2 { self.sent[0] } else { 0 };
-            self.sent = [0, previous];
+            self.sent_before = if age < election_timeout / 2 { self.sent_now } else { 0 };
+            self.sent_now = 0;
             self.since = now;
         }
     }

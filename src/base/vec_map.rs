@@ -1,8 +1,12 @@
 //! An ordered map and an ordered set for few items, such as one for each member or file.
 //!
-//! They iterate like `BTreeMap` and `BTreeSet`, but take a fraction of the time to compile
-//! (`docs/decisions/0049-small-maps-are-sorted-vectors.md`). An insertion or a removal moves all
-//! later items, so a collection that grows with keys, leases, clients or requests is a B-tree.
+//! They iterate like `BTreeMap` and `BTreeSet`, but take a fraction of the time to compile. An
+//! insertion or a removal moves all later items, so a collection that grows with keys, leases,
+//! clients or requests is a B-tree.
+//!
+//! The compiler generates a whole B-tree for each pair of key and value types. With B-trees for all
+//! maps, they are 30 % of the library's machine code in a test build. Hash maps are no alternative,
+//! because the core needs a fixed order to be deterministic.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -55,7 +59,7 @@ impl<K, V> VecMap<K, V> {
 }
 
 impl<K: Ord, V> VecMap<K, V> {
-    /// Returns the previous value of the key.
+    /// Sets the value of a key, and returns its previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.search(&key) {
             Ok(at) => Some(std::mem::replace(&mut self.0[at].1, value)),
@@ -67,10 +71,13 @@ impl<K: Ord, V> VecMap<K, V> {
     }
 
     pub fn get_or_insert_with(&mut self, key: K, create: impl FnOnce() -> V) -> &mut V {
-        let at = self.search(&key).unwrap_or_else(|at| {
-            self.0.insert(at, (key, create()));
-            at
-        });
+        let at = match self.search(&key) {
+            Ok(at) => at,
+            Err(at) => {
+                self.0.insert(at, (key, create()));
+                at
+            }
+        };
         &mut self.0[at].1
     }
 
@@ -85,7 +92,9 @@ impl<K: Ord, V> VecMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        self.search(key).ok().map(|at| self.0.remove(at).1)
+        let at = self.search(key).ok()?;
+        let (_, value) = self.0.remove(at);
+        Some(value)
     }
 
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
@@ -185,12 +194,12 @@ impl<T> VecSet<T> {
 }
 
 impl<T: Ord> VecSet<T> {
-    /// Returns whether the item is new.
+    /// Adds an item, and returns whether it is new.
     pub fn insert(&mut self, item: T) -> bool {
         self.0.insert(item, ()).is_none()
     }
 
-    /// Returns whether the set had the item.
+    /// Removes an item, and returns whether the set had it.
     pub fn remove(&mut self, item: &T) -> bool {
         self.0.remove(item).is_some()
     }

@@ -59,7 +59,9 @@ impl WakerSlot {
         let waker = waker.clone();
         let mut state = self.set.state.lock();
         let previous = state.wakers.insert(self.number, waker);
-        drop((state, previous));
+        // Release the lock first, because the old waker's `Drop` code may take locks.
+        drop(state);
+        drop(previous);
     }
 }
 
@@ -67,6 +69,8 @@ impl Drop for WakerSlot {
     fn drop(&mut self) {
         let mut state = self.set.state.lock();
         let waker = state.wakers.remove(&self.number);
-        drop((state, waker));
+        // Release the lock first, because the waker's `Drop` code may take locks.
+        drop(state);
+        drop(waker);
     }
 }

@@ -24,16 +24,16 @@ pub(super) const FRAME_OVERHEAD_BYTES: usize = 256;
 /// The size of the largest frame of any member: an event with two of the largest values.
 pub const MAX_MEMBER_FRAME_BYTES: usize = 2 * MAX_REQUEST_BYTES + (2 << 20);
 
-/// The number of reads that a client has in flight. Its writes have their own window.
+/// The most reads that a client has in flight. Its writes have their own window.
 pub(super) const MAX_READS: usize = 256;
 
-/// The size of the reads that a client has in flight, and also of its writes.
+/// The limit for the size of the reads that a client has in flight, and separately of its writes.
 pub(super) const MAX_FLIGHT_BYTES: usize = 4 << 20;
 
-/// The size of all watchers and waiting lookups of a client.
+/// The limit for the size of all watchers and waiting lookups of a client.
 pub(super) const MAX_WAIT_BYTES: usize = 16 << 20;
 
-/// What a watcher or a waiting lookup counts in addition to its keys.
+/// The bytes that a watcher or a waiting lookup counts in addition to its keys.
 pub(super) const WAIT_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// What a client sends. It chooses the ids, which are below 2^63 and never repeat.
@@ -46,14 +46,14 @@ pub enum ClientFrame {
         seen: Revision,
         link: LinkIdentity,
     },
-    /// The numbers count from 1.
+    /// Requests a pong. The pings of a link are numbered from 1.
     Ping {
         number: u64,
     },
     /// Requests an origin for the client's writes.
     OpenOrigin,
     Write(RelayedWrite),
-    /// An encoded `Lookup`, or without one a linearizable read of nothing.
+    /// Runs an encoded `Lookup`. `None` requests a linearizable read that returns no data.
     Lookup {
         id: u64,
         timeout: Duration,
@@ -71,7 +71,7 @@ pub enum ClientFrame {
     Pull {
         id: u64,
     },
-    /// Ends a watcher or a waiting lookup, or gives up the item that the lookup has reserved.
+    /// Ends a watcher or a waiting lookup.
     Cancel {
         id: u64,
     },
@@ -125,7 +125,8 @@ impl_encode!(struct RelayedWrite { origin, sequence, watermark, timeout, is_phys
 #[derive(Debug)]
 pub struct MemberFrame {
     pub term: Term,
-    /// The revision of the member. The message contains nothing newer. It never falls in a lane.
+    /// The revision of the member. The message contains nothing newer. Within one lane, the
+    /// revisions of the frames never decrease.
     pub revision: Revision,
     pub message: MemberMessage,
 }
@@ -134,7 +135,7 @@ impl_encode!(struct MemberFrame { term, revision, message });
 
 #[derive(Debug)]
 pub enum MemberMessage {
-    /// The member has reached the revision that the client has seen.
+    /// The member serves the client. It has reached the revision that the client has seen.
     Welcome {
         /// The format of all further frames.
         format: Format,

@@ -186,14 +186,18 @@ impl Link {
         self.call(|end| end.fail(LinkFailure { reason: reason.to_string(), is_refusal: true }));
     }
 
-    /// Calls the end of the link. A panic in it only ends the link.
+    /// Runs `method` on the end of the link. A panic ends only the link, and results in `None`.
     fn call<T>(&mut self, method: impl FnOnce(&mut dyn LinkEnd) -> T) -> Option<T> {
         let end = self.end.as_deref_mut()?;
-        let result = catch_unwind(AssertUnwindSafe(|| method(end))).inspect_err(|panic| {
-            tracing::error!(panic = panic_text(&**panic), "a panic has ended the link of a client");
-            self.end = None;
-        });
-        result.ok()
+        match catch_unwind(AssertUnwindSafe(|| method(end))) {
+            Ok(result) => Some(result),
+            Err(panic) => {
+                let panic = panic_text(&*panic);
+                tracing::error!(panic, "a panic has ended the link of a client");
+                self.end = None;
+                None
+            }
+        }
     }
 }
 

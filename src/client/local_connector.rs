@@ -67,17 +67,20 @@ impl Connector for LocalConnector {
     fn open(&self, client: Link) {
         let member = (self.accept)();
         let parker = Parker::new();
-        let is_cut = AtomicBool::new(false);
-        let is_muted = AtomicBool::new(false);
-        let unparker = parker.unparker().clone();
-        let control = Arc::new(LocalLinkControl { is_cut, is_muted, unparker });
+        let control = Arc::new(LocalLinkControl {
+            is_cut: AtomicBool::new(false),
+            is_muted: AtomicBool::new(false),
+            unparker: parker.unparker().clone(),
+        });
+
         let mut links = self.links.lock();
         links.retain(|link| link.strong_count() > 0);
         links.push(Arc::downgrade(&control));
         drop(links);
+
         let thread = thread::Builder::new().name("local-link".to_owned());
         // If the thread cannot be started, both ends are dropped, and the client tries again.
-        drop(thread.spawn(move || control.carry(client, member, &parker)));
+        let _ = thread.spawn(move || control.carry(client, member, &parker));
     }
 }
 
@@ -98,6 +101,7 @@ impl LocalLinkControl {
                 Poll::Ready(None) => break,
                 Poll::Pending => {}
             }
+
             let response = if client.wants_input() {
                 member.poll_output(context)
             } else {

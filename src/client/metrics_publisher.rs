@@ -25,7 +25,7 @@ pub(crate) struct ClientGauge {
 }
 
 impl ClientGauge {
-    /// Moves the client to the gauge of its state, unless the last time was less than a second ago.
+    /// Moves the client to the gauge of its current state, at most once a second.
     pub(crate) fn publish_if_due(&mut self, now: Instant, state: impl FnOnce() -> ConnectionState) {
         if now < self.next_at {
             return;
@@ -40,13 +40,17 @@ impl ClientGauge {
             metrics::describe_gauge!(CLIENTS, CLIENTS_DESCRIPTION);
             let gauge = metrics::gauge!(CLIENTS, "state" => state);
             gauge.increment(1);
-            self.counted_in.replace(gauge).into_iter().for_each(|last| last.decrement(1));
+            if let Some(previous) = self.counted_in.replace(gauge) {
+                previous.decrement(1);
+            }
         });
     }
 }
 
 impl Drop for ClientGauge {
     fn drop(&mut self) {
-        contain_panic(RECORDER, || self.counted_in.iter().for_each(|gauge| gauge.decrement(1)));
+        if let Some(gauge) = &self.counted_in {
+            contain_panic(RECORDER, || gauge.decrement(1));
+        }
     }
 }

@@ -28,8 +28,8 @@
 // Invariants:
 // - A write is applied at most once, through however many members the client sends it
 //   (`backend/writes.rs`).
-// - The revisions that a client sees never fall: a member welcomes it only after it has reached
-//   the highest of them.
+// - The revisions that a client sees never fall: a member welcomes a client only after the member
+//   has reached the highest revision that the client has seen.
 // - A member checks every request against the access of the client, with the same code as a
 //   restricted handle. It trusts nothing that the client has checked.
 // - A member does work for a link only while the client takes the results, so a client that never

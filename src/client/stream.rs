@@ -13,7 +13,12 @@
 //! Only renewals and their responses are urgent. Nothing can overtake the bytes in the buffers of a
 //! network, so bulk frames wait at their sender while a [`SendWindow`] of bytes is not
 //! acknowledged. A receiver acknowledges nothing while it has bulk frames to process. It therefore
-//! always has room to read on, up to the next urgent frame.
+//! buffers at most one window of them, and can always continue to read up to the next urgent frame.
+//!
+//! Without this flow control, the buffers of TCP would hold seconds of data on a slow link, and the
+//! session of a healthy process would expire. A second connection for renewals would double the
+//! connections and handshakes of each member. Small socket buffers cost throughput on long links,
+//! and do not limit a proxy.
 
 use std::time::Duration;
 
@@ -50,17 +55,29 @@ pub struct LinkStream {
     window: SendWindow,
     /// The bytes that were received and are not acknowledged.
     unacknowledged: usize,
+    /// The frames that have arrived, by lane.
     input: [FrameQueue; 2],
     piece: IncomingPiece,
 }
 
 #[derive(Debug)]
 enum IncomingPiece {
-    /// The first bytes of the header, and their number.
-    Header([u8; HEADER_BYTES], usize),
-    /// The kind, and the number of bytes that are missing.
-    Body(usize, usize),
+    /// The first `len` bytes of the header have arrived.
+    Header {
+        header: [u8; HEADER_BYTES],
+        len: usize,
+    },
+    /// The header is complete, and `missing` bytes of the body have not arrived yet.
+    Body {
+        kind: usize,
+        missing: usize,
+    },
     Invalid(Malformed),
+}
+
+impl IncomingPiece {
+    /// The state between two pieces.
+    const START: Self = Self::Header { header: [0; HEADER_BYTES], len: 0 };
 }
 
 /// Frames, each after its length. The last one can be incomplete.
@@ -78,7 +95,7 @@ impl Default for LinkStream {
             window: SendWindow::new(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES),
             unacknowledged: 0,
             input: Default::default(),
-            piece: IncomingPiece::Header([0; HEADER_BYTES], 0),
+            piece: IncomingPiece::START,
         }
     }
 }
@@ -110,16 +127,22 @@ impl LinkStream {
             out.put_slice(&header(URGENT_FRAME, len));
             urgent.pop(len, |frame| out.put_slice(frame));
         }
+
         self.window.advance(now, election_timeout);
         let room = self.window.room();
         if out.is_empty() && bulk.bytes.len() <= room {
+            // The length before each frame is also a valid `LAST_PART` header, so the whole queue
+            // is sent without a copy.
             out = std::mem::take(bulk).bytes;
         }
-        while let Some(len) = bulk.first_len().filter(|_| out.len() < room) {
+        while out.len() < room
+            && let Some(len) = bulk.first_len()
+        {
             let part = len.min(room - out.len());
             out.put_slice(&header(if part == len { LAST_PART } else { EARLIER_PART }, part));
             bulk.pop(part, |frame| out.put_slice(frame));
         }
+
         if self.unacknowledged >= ACKNOWLEDGED_BYTES && !self.has_frame(Lane::Bulk) {
             let count = self.unacknowledged.min(MAX_NUMBER);
             self.unacknowledged -= count;
@@ -134,24 +157,24 @@ impl LinkStream {
         self.unacknowledged = self.unacknowledged.saturating_add(bytes.len());
         loop {
             match &mut self.piece {
-                IncomingPiece::Header(header, HEADER_BYTES) => {
+                IncomingPiece::Header { header, len: HEADER_BYTES } => {
                     let header = u32::from_le_bytes(*header) as usize;
                     let kind = header >> KIND_SHIFT;
                     let number = header & MAX_NUMBER;
                     self.piece = self.begin_piece(kind, number, max_frame_bytes);
                 }
-                IncomingPiece::Body(kind, 0) => {
+                IncomingPiece::Body { kind, missing: 0 } => {
                     if *kind != EARLIER_PART {
                         self.input[lane_of(*kind)].finish_frame();
                     }
-                    self.piece = IncomingPiece::Header([0; HEADER_BYTES], 0);
+                    self.piece = IncomingPiece::START;
                 }
-                IncomingPiece::Header(header, len) if !bytes.is_empty() => {
+                IncomingPiece::Header { header, len } if !bytes.is_empty() => {
                     let count = bytes.len().min(HEADER_BYTES - *len);
                     bytes.copy_to_slice(&mut header[*len..][..count]);
                     *len += count;
                 }
-                IncomingPiece::Body(kind, missing) if !bytes.is_empty() => {
+                IncomingPiece::Body { kind, missing } if !bytes.is_empty() => {
                     let (part, rest) = bytes.split_at(bytes.len().min(*missing));
                     self.input[lane_of(*kind)].bytes.put_slice(part);
                     *missing -= part.len();
@@ -165,12 +188,13 @@ impl LinkStream {
     fn begin_piece(&mut self, kind: usize, number: usize, max_frame_bytes: usize) -> IncomingPiece {
         if kind == ACKNOWLEDGEMENT {
             self.window.on_delivered(number);
-            return IncomingPiece::Header([0; HEADER_BYTES], 0);
+            return IncomingPiece::START;
         }
-        if self.input[lane_of(kind)].begin_frame() + number > max_frame_bytes {
+        let received = self.input[lane_of(kind)].begin_frame();
+        if received + number > max_frame_bytes {
             return IncomingPiece::Invalid(Malformed { what: "length of a frame" });
         }
-        IncomingPiece::Body(kind, number)
+        IncomingPiece::Body { kind, missing: number }
     }
 
     /// Returns the size of the received frames that are not taken yet, complete or not.
@@ -185,7 +209,7 @@ impl LinkStream {
     /// Returns the next frame that has arrived in a lane.
     pub fn next_frame(&mut self, lane: Lane) -> Option<Bytes> {
         let queue = &mut self.input[lane as usize];
-        // A copy, because a key in a slice would keep the whole buffer in memory.
+        // Copy the frame. A key that is sliced from it would otherwise keep the whole buffer alive.
         Some(queue.pop(queue.first_len()?, Bytes::copy_from_slice))
     }
 
@@ -247,6 +271,7 @@ impl FrameQueue {
     fn pop<T>(&mut self, len: usize, read: impl FnOnce(&[u8]) -> T) -> T {
         let rest = self.first_len().expect("a frame is complete") - len;
         let result = read(&self.bytes[HEADER_BYTES..][..len]);
+        // Write the length of the rest of the frame directly before that rest.
         self.bytes[len..][..HEADER_BYTES].copy_from_slice(&header(LAST_PART, rest));
         let removed = if rest == 0 { HEADER_BYTES + len } else { len };
         self.bytes.advance(removed);
@@ -281,7 +306,8 @@ mod tests {
     fn each_lane_delivers_its_frames_in_order_however_the_bytes_are_divided() {
         for seed in 0..repetitions(400) {
             let mut rng = fastrand::Rng::with_seed(seed);
-            let [mut sender, mut receiver] = <[LinkStream; 2]>::default();
+            let mut sender = LinkStream::default();
+            let mut receiver = LinkStream::default();
             let mut expected = <[VecDeque<Vec<u8>>; 2]>::default();
             let mut wire = BytesMut::new();
             for step in 0.. {
@@ -303,7 +329,9 @@ mod tests {
                 while let Some(frame) = receiver.next_frame(lane) {
                     assert!(expected[lane as usize].pop_front().unwrap() == frame, "seed {seed}");
                 }
-                receiver.take_output(now, TIMEOUT).iter().for_each(|it| sender.receive(it, 0));
+                if let Some(acknowledgement) = receiver.take_output(now, TIMEOUT) {
+                    sender.receive(&acknowledgement, 0);
+                }
                 assert_eq!(sender.check().and(receiver.check()), Ok(()));
             }
             assert_eq!((sender.unsent_bytes(), receiver.unread_bytes()), (0, 0));
@@ -312,15 +340,20 @@ mod tests {
 
     #[test]
     fn a_receiver_that_takes_no_frames_has_room_for_an_urgent_one() {
-        let [mut sender, mut receiver] = <[LinkStream; 2]>::default();
+        let mut sender = LinkStream::default();
+        let mut receiver = LinkStream::default();
         let now = Instant::default();
-        (0..999).for_each(|_| sender.send_bytes(Lane::Bulk, &[7; 9_000]));
+        for _ in 0..999 {
+            sender.send_bytes(Lane::Bulk, &[7; 9_000]);
+        }
         for round in 0..99 {
             sender.send_bytes(Lane::Urgent, b"renewal");
             receiver.receive(&sender.take_output(now, TIMEOUT).unwrap(), 9_000);
             assert_eq!(receiver.next_frame(Lane::Urgent).unwrap(), "renewal");
             while round < 7 && receiver.next_frame(Lane::Bulk).is_some() {}
-            receiver.take_output(now, TIMEOUT).iter().for_each(|it| sender.receive(it, 0));
+            if let Some(acknowledgement) = receiver.take_output(now, TIMEOUT) {
+                sender.receive(&acknowledgement, 0);
+            }
         }
         assert_eq!(receiver.unread_bytes().abs_diff(MAX_WINDOW_BYTES) / 9_000, 0);
     }

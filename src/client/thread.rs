@@ -43,13 +43,15 @@ pub fn connect(connector: impl Connector) -> Call<Store> {
     let clock = MonotonicClock::start();
     let unparker = parker.unparker().clone();
     let host = Arc::new(ClientThread { clock, unparker, deferred_tasks: DeferredTasks::default() });
+    // If there is no random id, the call fails before the client uses the placeholder.
     let (client, store) = Client::create(Arc::clone(&host) as _, *id.as_ref().unwrap_or(&0));
     Client::connect(&store, move || {
         id?;
         let builder = thread::Builder::new().name("quorate-client".to_owned());
         #[expect(clippy::disallowed_methods, reason = "the only place that starts this thread")]
         let spawned = builder.spawn(move || host.run(&client, connector, &parker));
-        spawned.map(drop).map_err(|error| Error::io("cannot start a thread", error))
+        spawned.map_err(|error| Error::io("cannot start a thread", error))?;
+        Ok(())
     })
 }
 

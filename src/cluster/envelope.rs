@@ -7,7 +7,7 @@
 //!                                        incarnation of the receiver     body ...
 //! ```
 //!
-//! The size is that of the largest envelope that the sender accepts, in KiB. The checksum covers
+//! `size` is the size of the largest envelope that the sender accepts, in KiB. The checksum covers
 //! everything except itself. An envelope for another node is rejected before its body is decoded.
 //! A hello always has the first format.
 
@@ -98,7 +98,8 @@ pub enum EnvelopeBody {
     ChunkAck { transfer: u64, stored_bytes: u64, stage: TransferStage },
     /// Asks for the records at these positions, for a catch-up or a repair.
     FetchRecords { request: u64, positions: PositionList },
-    /// The first of the requested records, each with a length in front. A missing one is empty.
+    /// The requested records in order, as many as fit, each with its length in front. A record that
+    /// the sender does not have is empty.
     Records { request: u64, records: Bytes },
     /// A part of a message that is too large for one envelope.
     Piece(MessagePiece),
@@ -111,7 +112,7 @@ pub enum EnvelopeBody {
     Hello(Box<Hello>),
     /// From the leader: what it knows about each member.
     Progress(ProgressReport),
-    /// The sender's hash in a state check, and whether it lacks that of the receiver.
+    /// The sender's hash in a state check, and whether the sender needs the receiver's hash.
     Hash { report: HashReport, wants_reply: bool },
     /// The transport of the sender has reported that another member is gone.
     Crash(CrashReport),
@@ -149,6 +150,7 @@ impl Envelope {
                 "envelope from member {from} is damaged: invalid header or checksum"
             )));
         }
+
         bytes.advance(CHECKSUM_END);
         let mut reader = ByteReader::new(bytes);
         let truncated = |_| invalid_envelope("the header is truncated".to_owned());
@@ -157,11 +159,13 @@ impl Envelope {
         let receiver = NodeId::new(reader.u64("receiver").map_err(truncated)?);
         let from_incarnation = Incarnation::new(reader.u64("incarnation").map_err(truncated)?);
         let to_incarnation = Incarnation::new(reader.u64("incarnation").map_err(truncated)?);
+
         if cluster != to.cluster {
             let text = format!("it is from cluster {cluster}, this node is in {}", to.cluster);
             return Err(Error::new(ErrorKind::Foreign, format!("envelope rejected: {text}")));
         }
-        // A member that was down may know only the former id of the node at an address.
+        // A hello may name another receiver, because a member that was down may know only the
+        // former id of the node at this address.
         let is_for_other = receiver != to.node && kind != KIND_HELLO;
         if is_for_other || sender != from || sender == to.node {
             return Err(invalid_envelope(format!(
@@ -170,6 +174,7 @@ impl Envelope {
                 to.node
             )));
         }
+
         let max_message_bytes = (usize::from(max_message_kib) << 10).max(MIN_MESSAGE_BYTES);
         let body = reader.into_rest();
         Ok(Self {
@@ -249,7 +254,7 @@ bodies! {
 }
 
 impl EnvelopeBody {
-    /// Returns whether bodies of this kind have the compact format. Only rare messages do.
+    /// Returns whether bodies of this kind have the compact encoding, as rare messages do.
     fn is_compact(kind: u8) -> bool {
         matches!(kind, KIND_HELLO | KIND_PROGRESS)
     }
@@ -325,7 +330,7 @@ impl MessagePiece {
             == (other.kind, other.total_bytes, other.piece_bytes, other.hash)
     }
 
-    /// Returns whether a message can have this piece, with this number and size.
+    /// Returns whether the number and the size of this piece fit the size of its message.
     fn is_valid(&self) -> bool {
         let start = self.number.checked_mul(self.piece_bytes);
         let rest = start.and_then(|start| self.total_bytes.checked_sub(start));
@@ -450,7 +455,7 @@ impl EnvelopeBody {
     }
 }
 
-/// Returns the checksum of an envelope. The bytes before the checksum are its start value.
+/// Returns the checksum of an envelope. The first four bytes seed the checksum.
 fn envelope_checksum(envelope: &[u8]) -> u32 {
     let seed = envelope.first_chunk().expect("the envelope contains its checksum");
     let sum = checksum(u32::from_le_bytes(*seed), &envelope[CHECKSUM_END..]);

@@ -35,19 +35,36 @@ pub struct SnapshotFile {
     pub hash: u64,
 }
 
-/// An event that the core handles.
+/// An event that the core handles. The variants group the events by the part that handles them.
 #[derive(Debug)]
 pub enum Input {
     /// Time has passed.
     Time,
-    /// An envelope with a valid header ([`Envelope::open`]).
-    Deliver(Envelope),
+    Request(RequestInput),
+    Disk(DiskInput),
+    Replica(ReplicaInput),
+    Member(Box<MemberInput>),
+}
+
+impl Input {
+    /// Returns whether the input only moves a write or a read along, or passes the time.
+    pub fn serves_requests(&self) -> bool {
+        matches!(
+            self,
+            Self::Time
+                | Self::Request(RequestInput::Write { .. } | RequestInput::Read { .. })
+                | Self::Disk(DiskInput::Persisted(_))
+        )
+    }
+}
+
+/// The request of a caller. The `ServingState` handles it, whether or not the node is a member.
+#[derive(Debug)]
+pub enum RequestInput {
     /// A request to write.
     Write { request_id: RequestId, payload: BytesMut, deadline: Instant },
     /// A request for a linearizable read.
     Read { request_id: RequestId, deadline: Instant },
-    /// A request to transfer the leadership to member `to`.
-    TransferLeadership { request_id: RequestId, to: NodeId, deadline: Instant },
     /// A request to pin the current history, so that it stays readable.
     Pin { request_id: RequestId },
     /// A request for values that are not in memory.
@@ -60,50 +77,70 @@ pub enum Input {
     OpenLease { request_id: RequestId, opening: LeaseOpening, deadline: Instant },
     /// A request to end all sessions and to open no new ones, because the node is closing.
     EndSessions { request_id: RequestId },
+}
+
+/// A report about the disk. The `ServingState` records it, and then the replica reacts to it.
+#[derive(Clone, Copy, Debug)]
+pub enum DiskInput {
+    /// The log writes up to and including this ticket are durable.
+    Persisted(Ticket),
+    /// The running log sync is overdue (true), or an overdue sync has completed (false).
+    Overdue(bool),
+    /// The disk has no room for the whole reserve of the log (true), or has room again (false).
+    Full(bool),
+    /// The free space has changed. If the log and the snapshots are on different disks, this is the
+    /// smaller of the two amounts.
+    FreeBytes(u64),
+}
+
+/// An event that the `Replica` handles. A node that is not a member discards most of them.
+#[derive(Debug)]
+pub enum ReplicaInput {
+    /// An envelope with a valid header ([`Envelope::open`]).
+    Deliver(Envelope),
+    /// A request to transfer the leadership to member `to`.
+    TransferLeadership { request_id: RequestId, to: NodeId, deadline: Instant },
     /// The transport lost its connection to a member.
     Unreachable(NodeId),
     /// The connection to a member has ended at `ended_at`, and a new one was refused.
     Gone { member: NodeId, ended_at: Instant },
-    /// The log writes up to and including this ticket are durable.
-    Persisted(Ticket),
-    /// The running log sync is overdue (true), or an overdue sync has completed (false).
-    DiskOverdue(bool),
-    /// The disk has no room for the whole reserve of the log (true), or has room again (false).
-    DiskFull(bool),
-    /// The free space of the fuller one of the disks of the log and of the snapshots has changed.
-    FreeBytes(u64),
+    /// The result of a job that concerns a snapshot.
+    Snapshot(SnapshotInput),
+    /// A `ReadValues` has ended. After an error, some values are still missing.
+    ValuesRead { read: Box<ValueRead>, result: Result<()> },
+    /// A `Scrub` has ended.
+    Scrubbed,
+}
+
+/// The result of a job that takes, sends or receives a snapshot. The `SnapshotHandler` handles it.
+#[derive(Debug)]
+pub enum SnapshotInput {
     /// The snapshot of a `TakeSnapshot` is durable. `oldest_retained` is the index of the oldest
     /// snapshot on disk.
-    SnapshotTaken { file: Box<SnapshotFile>, files: Arc<dyn ValueFiles>, oldest_retained: Index },
+    Taken { file: Box<SnapshotFile>, files: Arc<dyn ValueFiles>, oldest_retained: Index },
     /// The disk could not store the snapshot of a `TakeSnapshot`, or the received snapshot with the
     /// hash `received`. The log is not affected.
-    SnapshotFailed { received: Option<u64>, reason: String },
+    Failed { received: Option<u64>, reason: String },
     /// The bytes that a `ReadChunk` requested.
     ChunkRead { to: NodeId, transfer: u64, offset: u64, bytes: Bytes },
     /// The file of a `ReadChunk` no longer exists.
     ChunkLost { to: NodeId, transfer: u64 },
     /// The staging file is open and has the first `stored_bytes` bytes of the incoming snapshot.
     Staged { hash: u64, stored_bytes: u64 },
-    /// The staged snapshot lacks records. These are the positions of the next ones.
+    /// The staged snapshot lacks records. `positions` lists the next records to fetch.
     RecordsWanted { hash: u64, positions: PositionList },
-    /// A staged snapshot is complete, verified and decoded. `file` is this member's form of it.
+    /// A staged snapshot is complete, verified and decoded. `file` describes the snapshot after it
+    /// was rewritten to list the history files of this member.
     StageReady { hash: u64, file: Box<SnapshotFile>, machine: Box<StateMachine> },
     /// A staged snapshot is invalid.
     StageFailed { hash: u64, reason: String },
     /// The records that a `ReadRecords` requested, or `None` if they cannot be read for now.
     RecordsRead { to: NodeId, request: u64, records: Option<Bytes> },
-    /// A `ReadValues` has ended. After an error, some values are still missing.
-    ValuesRead { read: Box<ValueRead>, result: Result<()> },
-    /// A `Scrub` has ended.
-    Scrubbed,
-    /// An event that concerns the membership of this node.
-    Member(Box<MemberInput>),
 }
 
-impl Input {
-    /// Returns whether the input only moves a write or a read along, or passes the time.
-    pub fn serves_requests(&self) -> bool {
-        matches!(self, Self::Write { .. } | Self::Read { .. } | Self::Persisted(_) | Self::Time)
+impl From<SnapshotInput> for Input {
+    fn from(input: SnapshotInput) -> Self {
+        Self::Replica(ReplicaInput::Snapshot(input))
     }
 }
 
@@ -120,25 +157,27 @@ pub enum Output {
     Respond { request_id: RequestId, response: Response },
     /// Wake the waiters of a managed lease that has ended.
     LeaseLost(Arc<ManagedLease>),
-    /// Write a snapshot in the background, then pass [`Input::SnapshotTaken`] or
-    /// [`Input::SnapshotFailed`].
+    /// Write a snapshot in the background, then pass [`SnapshotInput::Taken`] or
+    /// [`SnapshotInput::Failed`].
     TakeSnapshot(Box<StateSnapshot>),
-    /// Read part of a snapshot file, then pass [`Input::ChunkRead`] or [`Input::ChunkLost`].
+    /// Read part of a snapshot file, then pass [`SnapshotInput::ChunkRead`] or
+    /// [`SnapshotInput::ChunkLost`].
     ReadChunk { to: NodeId, transfer: u64, index: Index, offset: u64, len: u32 },
-    /// Open or create the staging file of an incoming snapshot, then pass [`Input::Staged`].
+    /// Open or create the staging file of a received snapshot, then pass [`SnapshotInput::Staged`].
     Stage(Box<SnapshotFile>),
-    /// Write a chunk to the staging file, then pass [`Input::Staged`].
+    /// Write a chunk to the staging file, then pass [`SnapshotInput::Staged`].
     StageChunk { hash: u64, offset: u64, bytes: Bytes },
     /// Verify the staging file, and find the records that the history `base` lacks. Then pass
-    /// [`Input::RecordsWanted`], [`Input::StageReady`] or [`Input::StageFailed`].
+    /// [`SnapshotInput::RecordsWanted`], [`SnapshotInput::StageReady`] or
+    /// [`SnapshotInput::StageFailed`].
     StageFinish { hash: u64, base: Option<Box<PinnedHistory>> },
-    /// Store the next records of the staged snapshot, then pass one of the same inputs.
+    /// Store the next records of the staged snapshot, then pass an input as after `StageFinish`.
     StageRecords { hash: u64, records: Bytes },
-    /// Read records for another member, then pass [`Input::RecordsRead`].
+    /// Read records for another member, then pass [`SnapshotInput::RecordsRead`].
     ReadRecords(Box<RecordsRead>),
-    /// Run [`ValueRead::run`], and pass its result. It must not wait for the other jobs.
+    /// Run [`ValueRead::run`], and pass its result. The read must not wait for the other jobs.
     ReadValues(Box<ValueRead>),
-    /// Check one part of the files, then pass [`Input::Scrubbed`].
+    /// Check one part of the history files, then pass [`ReplicaInput::Scrubbed`].
     Scrub { files: Arc<dyn ValueFiles>, step: u64 },
     /// Remove the history files that only replaced states and snapshots have needed.
     RemoveUnused,
@@ -155,9 +194,9 @@ pub enum Output {
     MarkOutdated(NodeId),
     /// Record that the state of this member has diverged, then pass `MemberInput::Marked`.
     MarkDiverged(NodeId),
-    /// Record that the last healing is no longer recent.
+    /// Remove the mark of a recent healing from the directory, so that the node may heal again.
     ForgetHealing,
-    /// Replace the files with those of a new member, then pass [`MemberInput::Created`].
+    /// Replace the files with the files of a new member, then pass [`MemberInput::Created`].
     CreateMember(Box<MemberPlan>),
     /// Pass the list of the other members to the transport.
     Members(Vec<Peer>),
@@ -166,7 +205,7 @@ pub enum Output {
 // Each request moves through both types several times, and a larger value would need `memcpy`.
 const _: () = assert!(size_of::<Input>() <= 128 && size_of::<Output>() <= 128);
 
-/// A write to the log, which must be synced in every case.
+/// A write to the log. The log must always be synced after it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogWrite {
     pub ticket: Ticket,
@@ -178,7 +217,7 @@ pub struct LogWrite {
     pub install_snapshot: Option<Box<SnapshotMetadata>>,
 }
 
-/// A response that lacks values, and where they are.
+/// A response that lacks values, and the files from which to read them.
 #[derive(Debug)]
 pub struct ValueRead {
     pub(super) id: u64,
@@ -199,11 +238,11 @@ impl ValueRead {
     /// Reads the values, and returns the report for the replica. Blocks.
     pub fn run(mut self: Box<Self>) -> Input {
         let result = self.reader.fill(&*self.files, &mut self.response);
-        Input::ValuesRead { read: self, result }
+        Input::Replica(ReplicaInput::ValuesRead { read: self, result })
     }
 }
 
-/// The request of another member for records, and where this member has them.
+/// The request of another member for records, and the places from which to read them.
 #[derive(Debug)]
 pub struct RecordsRead {
     pub to: NodeId,
@@ -211,6 +250,6 @@ pub struct RecordsRead {
     pub positions: PositionList,
     pub files: Option<Arc<dyn ValueFiles>>,
     pub reader: MvccReader,
-    /// The size of the response, unless its first record is larger.
+    /// The maximum size of the response. Only its first record may exceed it.
     pub max_bytes: usize,
 }

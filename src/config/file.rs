@@ -16,7 +16,9 @@ use serde::de::{Deserializer, Error as _};
 const DURATION_UNITS: &[(&str, u64)] = &[("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)];
 const SIZE_UNITS: &[(&str, u64)] = &[("", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
 
-/// A value in a file. A size can have a unit, and a duration must have one.
+/// The value of a setting in a file. `IS_SIZE` is true if the setting is a number of bytes.
+///
+/// A size can have a unit, and a duration must have a unit.
 pub(super) struct FileValue<T, const IS_SIZE: bool>(pub(super) T);
 
 macro_rules! impl_plain_values {
@@ -64,8 +66,8 @@ impl<'de, T: TryFrom<u64>> Deserialize<'de> for FileValue<T, true> {
 
 /// Parses a whole number with one of the units. Returns `None` if it is invalid or too large.
 fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (digits, unit) = text.split_at_checked(digits)?;
+    let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
+    let (digits, unit) = text.split_at_checked(digit_count)?;
     let (_, factor) = units.iter().find(|(name, _)| *name == unit.trim_start())?;
     digits.parse::<u64>().ok()?.checked_mul(*factor)
 }

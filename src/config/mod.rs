@@ -1,4 +1,4 @@
-//! The settings of a node. Every limit of the library is a setting.
+//! The settings of a node.
 //!
 //! Settings are never read from the environment, and 0 never means a default value or "no limit".
 //! The error for an invalid setting contains its name, its value and the limit.
@@ -30,6 +30,7 @@ const DEFAULT_RETAIN_BYTES: u64 = 64 << 20;
 /// The default of [`Config::voters`] for a node with seeds.
 const DEFAULT_VOTERS: usize = 3;
 
+/// The upper limit of [`Config::disk_margin_bytes`].
 const MAX_DISK_MARGIN_BYTES: u64 = 16 << 20;
 
 /// The file system for the data. `None` means the file system of the operating system.
@@ -146,7 +147,8 @@ impl Config {
         self.heartbeat_interval / TICKS_PER_HEARTBEAT
     }
 
-    /// Returns the space that a disk keeps free for the writes on their way, and for cleaning up.
+    /// Returns the disk space that a member keeps free, for writes that are already accepted and
+    /// for the work that frees space.
     pub(crate) fn disk_margin_bytes(&self) -> u64 {
         self.segment_bytes.saturating_mul(4).min(MAX_DISK_MARGIN_BYTES)
     }
@@ -159,8 +161,9 @@ impl Config {
     /// Returns the minimum TTL of a session, which survives an ordinary election.
     ///
     /// A session is renewed after a third of its TTL. If the leader fails just before a renewal,
-    /// two thirds are left: 2 election timeouts, within which another member campaigns, and more
-    /// than 6 heartbeat intervals for the syncs and round trips of the election and the renewal.
+    /// two thirds are left. These are 2 election timeouts, within which another member campaigns,
+    /// and more than 6 heartbeat intervals for the syncs and round trips of the election and the
+    /// renewal.
     pub(crate) fn min_session_ttl(&self) -> Duration {
         self.election_timeout * 3 + self.heartbeat_interval * 10
     }
@@ -189,12 +192,13 @@ impl Config {
     pub(crate) fn effective_wal_dir(&self) -> PathBuf {
         self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("wal"))
     }
-    /// Returns the size of the history at which it is compacted, or `None` if all of it is kept.
+
+    /// Returns the size at which the history is compacted, or `None` if all history is kept.
     pub(crate) fn max_history_bytes(&self) -> Option<u64> {
         (!self.retain_all).then(|| self.retain_bytes.unwrap_or(DEFAULT_RETAIN_BYTES))
     }
 
-    /// Returns the limit for envelopes that are not processed yet, and for uncommitted entries.
+    /// Returns the size limit for unprocessed envelopes, and for uncommitted entries.
     ///
     /// Envelopes and entries can contain writes of other members, which may have a larger
     /// `max_request_bytes`. The limit is therefore at least the size of the largest write.

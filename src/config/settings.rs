@@ -64,7 +64,7 @@ macro_rules! define_config {
             pub(crate) address: Option<String>,
             pub(crate) zone: Option<String>,
             pub(crate) vfs: VfsSetting,
-            /// Only tests change this.
+            /// The formats that the node supports. Only tests change this.
             pub(crate) formats: FormatRange,
             $(pub(crate) $name: $field,)*
         }

@@ -17,6 +17,7 @@ impl Config {
         self.check_names()?;
         self.check_paths()?;
         self.check_ranges()?;
+
         let min_election = self.heartbeat_interval.saturating_mul(5);
         let reason = " (5 times heartbeat_interval)";
         check_min("election_timeout", self.election_timeout, min_election, reason)?;
@@ -25,29 +26,28 @@ impl Config {
             let reason = " (election_timeout), or zero";
             check_min("state_check_interval", interval, self.election_timeout, reason)?;
         }
-        let request = self.max_request_bytes as u64;
-        // Otherwise a single large write might never fit.
-        let settings = [
-            ("max_pending_bytes", self.max_pending_bytes as u64),
-            ("quota_bytes", self.quota_bytes),
-        ];
-        for (name, value) in settings {
-            check_min(name, value, request, " (max_request_bytes)")?;
-        }
+
+        // With a lower limit, a write of the maximum size could never be accepted.
+        let largest_write = self.max_request_bytes as u64;
+        let reason = " (max_request_bytes)";
+        check_min("max_pending_bytes", self.max_pending_bytes as u64, largest_write, reason)?;
+        check_min("quota_bytes", self.quota_bytes, largest_write, reason)?;
+
         if self.map_history_files && self.vfs.0.is_some() {
             return Err(Error::config("map_history_files is true: vfs must not be set"));
         }
+
         let limits = [
             ("retain_revisions", self.retain_revisions.is_some()),
             ("retain_time", self.retain_time.is_some()),
             ("retain_bytes", self.retain_bytes.is_some()),
         ];
-        match limits.iter().find(|(_, is_set)| self.retain_all && *is_set) {
-            Some((limit, _)) => {
-                Err(Error::config(format!("retain_all is true: {limit} must not be set")))
+        for (limit, is_set) in limits {
+            if self.retain_all && is_set {
+                return Err(Error::config(format!("retain_all is true: {limit} must not be set")));
             }
-            None => Ok(()),
         }
+        Ok(())
     }
 
     fn check_names(&self) -> Result<()> {
@@ -56,7 +56,9 @@ impl Config {
         if let Some(address) = &self.address {
             check_text("address", address, MAX_ADDRESS_BYTES)?;
         }
-        self.zone.iter().try_for_each(|zone| check_text("zone", zone, MAX_NAME_BYTES))?;
+        if let Some(zone) = &self.zone {
+            check_text("zone", zone, MAX_NAME_BYTES)?;
+        }
         check_range("the number of seeds", Some(self.seeds.len()), 0, MAX_MEMBERS)?;
         self.seeds.iter().try_for_each(|seed| check_text("a seed", seed, MAX_ADDRESS_BYTES))
     }
@@ -66,11 +68,13 @@ impl Config {
             return Err(Error::config("data_dir is empty: it must name a directory"));
         }
         let Some(wal_dir) = &self.wal_dir else { return Ok(()) };
+        if wal_dir.as_os_str().is_empty() {
+            return Err(Error::config("wal_dir is empty: it must name a directory"));
+        }
+
         let dir = normalize(wal_dir);
         let data_dir = normalize(&self.data_dir);
-        let problem = if wal_dir.as_os_str().is_empty() {
-            return Err(Error::config("wal_dir is empty: it must name a directory"));
-        } else if dir == data_dir {
+        let problem = if dir == data_dir {
             "it must not be the data_dir"
         } else if dir.starts_with(data_dir.join("snap")) {
             "it is reserved for snapshots"
@@ -117,6 +121,7 @@ pub(super) fn check_range<T: Copy + Debug + PartialOrd>(
     Ok(())
 }
 
+/// Checks that a setting is at least `min`. The error text ends with `reason`.
 fn check_min<T: Copy + Debug + PartialOrd>(
     setting: &str,
     value: T,

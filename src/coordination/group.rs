@@ -1,7 +1,7 @@
 //! Groups: processes register under a name, and others list and watch them.
 //!
 //! A registration is an entry (`wait_queue/`) in the subdirectory of the member's name. A process
-//! that restarts therefore neither waits for its old key nor overwrites it: the newest one counts.
+//! that restarts therefore neither waits for its old key nor overwrites it: the newest key counts.
 
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -43,7 +43,8 @@ use crate::error::{Error, ErrorKind, Result};
 pub struct LockGuard {
     entry: Arc<WaitQueueEntry>,
     store: Store,
-    /// Set if this is the guard of the work of a role. The loop then owns the entry.
+    /// Set if this guard was passed to the work of a role. The `RoleLoop` then owns the entry, and
+    /// dropping this guard releases nothing.
     stop: Option<StopSignal>,
 }
 
@@ -61,9 +62,13 @@ impl LockGuard {
     ) -> Result<Self> {
         let lease = session_ref.lease();
         let age = KeyAge::CreatedAt(revision);
-        WaitQueueEntry::new(store, session_ref, key.clone(), revision)
-            .map(Self::new)
-            .inspect_err(|_| KeyDeletion::new(store, key, lease, age).run_in_background())
+        match WaitQueueEntry::new(store, session_ref, key.clone(), revision) {
+            Ok(entry) => Ok(Self::new(entry)),
+            Err(error) => {
+                KeyDeletion::new(store, key, lease, age).run_in_background();
+                Err(error)
+            }
+        }
     }
 
     /// Creates a guard for the work of a role. Dropping it releases nothing.
@@ -78,7 +83,8 @@ impl LockGuard {
 
     /// Runs `work`. Fails if `over` completes first, or if the guard is lost when `work` completes.
     ///
-    /// Work that has released the guard itself runs to its end. It would be repeated otherwise.
+    /// If the work releases the guard itself, that is no loss, and the work runs to its end.
+    /// Otherwise the loop of its role would run it again.
     pub(super) async fn run_unless<T>(
         &self,
         over: Notice,
@@ -135,7 +141,7 @@ impl LockGuard {
     /// |---|---|
     /// | every write of keys or attributes, and `compact` | `get`, `range`, watches, other reads |
     /// | `txn` and `transact`, even if they only read | granting and renewing a lease |
-    /// | acquiring a lock, taking an item, and `revoke` | releasing a guard, closing a session |
+    /// | acquiring a lock, claiming a job, and `revoke` | releasing a guard, closing a session |
     ///
     /// A guard that is acquired through a fenced handle has both fences, and is lost when either
     /// is. Up to 16 guards can be nested this way.

@@ -7,18 +7,21 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 
 use crate::api::call::CallContext;
-use crate::api::watch::{Pull, PullResult, WatchEnd, WatchEndState, Watcher, node_end};
+use crate::api::watch::{Pull, PullResult, WatchEnd, WatchEndState, Watcher, end_after_shutdown};
 use crate::api::{KeyRange, KeyValue, Store};
 use crate::base::ids::Revision;
 use crate::error::Result;
 
-/// The keys of a directory at one revision. It yields an item at first, and after changes.
+/// The keys of a directory at one revision.
+///
+/// As a [`Pull`], the mirror yields an item after it was opened, and again after changes.
 #[derive(Debug)]
 pub(super) struct DirectoryMirror {
     watcher: Watcher,
     kvs: BTreeMap<Vec<u8>, KeyValue>,
     /// The mirror has all changes up to this revision.
     pub(super) revision: Revision,
+    /// Whether the keys have changed since the last item.
     is_changed: bool,
     end_state: WatchEndState,
 }
@@ -27,9 +30,13 @@ impl DirectoryMirror {
     /// Reads the directory linearizably.
     pub(super) async fn open(context: &CallContext, directory: Bytes) -> Result<Self> {
         let listing = context.run(context.store.watch(KeyRange::prefix(directory)).list()).await?;
-        let (kvs, revision, end_state) = Default::default();
-        let watcher = listing.watcher;
-        let mut mirror = Self { watcher, kvs, revision, is_changed: true, end_state };
+        let mut mirror = Self {
+            watcher: listing.watcher,
+            kvs: BTreeMap::new(),
+            revision: Revision::default(),
+            is_changed: true,
+            end_state: WatchEndState::default(),
+        };
         mirror.replace(listing.header.revision, &listing.kvs);
         Ok(mirror)
     }
@@ -81,10 +88,12 @@ impl Pull for DirectoryMirror {
                 PullResult::Item(batch) => {
                     for event in batch.events() {
                         let kv = event.kv();
-                        match kv.version() {
-                            0 => self.kvs.remove(kv.key()),
-                            _ => self.kvs.insert(kv.key().to_vec(), kv.detached()),
-                        };
+                        let is_deletion = kv.version() == 0;
+                        if is_deletion {
+                            self.kvs.remove(kv.key());
+                        } else {
+                            self.kvs.insert(kv.key().to_vec(), kv.detached());
+                        }
                         self.revision = event.revision();
                         self.is_changed = true;
                     }
@@ -97,7 +106,10 @@ impl Pull for DirectoryMirror {
                     }
                 }
                 PullResult::End(end) => return PullResult::End(end),
-                _ if std::mem::take(&mut self.is_changed) => return PullResult::Item(()),
+                PullResult::Pending | PullResult::Yield if self.is_changed => {
+                    self.is_changed = false;
+                    return PullResult::Item(());
+                }
                 PullResult::Pending => return PullResult::Pending,
                 PullResult::Yield => return PullResult::Yield,
             }
@@ -120,6 +132,6 @@ pub(super) fn poll_relist(
 ) -> Poll<Result<(Revision, Vec<KeyValue>), WatchEnd>> {
     watcher.poll_relist(waker).map_err(|error| match watcher.store().check_open() {
         Ok(()) => WatchEnd::Failed(error.into()),
-        Err(_) => node_end(watcher.store()),
+        Err(_) => end_after_shutdown(watcher.store()),
     })
 }

@@ -14,7 +14,8 @@
 //! to the lease of a session, and a caller that waits for the lock watches the keys before its own.
 //! A call therefore consists of several requests, one after the other (`api/call.rs`).
 //!
-//! This module uses nothing below `api/`, so every type works on a client as it does on a node.
+//! This module reaches the store only through a `Store`, so every type works on a client as it does
+//! on a node.
 
 mod barrier;
 mod election;

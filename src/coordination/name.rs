@@ -12,7 +12,8 @@ use crate::error::Result;
 pub(super) struct ObjectName {
     name: Bytes,
     kind: ReservedKind,
-    /// Whether the keys are among the data, where etcd's clients have them.
+    /// Whether the keys are ordinary keys below `name/`, as etcd's clients expect, and not
+    /// reserved.
     pub(super) has_etcd_layout: bool,
 }
 

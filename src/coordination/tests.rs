@@ -29,13 +29,16 @@ fn any<T>(call: impl Future<Output = Result<T>> + 'static) -> AnyCall {
 /// Returns whether the call had completed.
 fn drop_after(node: &FakeNode, steps: usize, mut call: AnyCall) -> bool {
     node.set_mode(FakeMode::Hold);
-    let has_completed = (0..steps).any(|step| {
+    let mut has_completed = false;
+    for step in 0..steps {
         if step % 2 == 1 {
             node.respond();
-            return false;
+        } else if let Some(result) = poll_once(&mut call) {
+            result.unwrap();
+            has_completed = true;
+            break;
         }
-        poll_once(&mut call).map(Result::unwrap).is_some()
-    });
+    }
     drop(call);
     node.set_mode(FakeMode::RespondAtOnce);
     node.respond();

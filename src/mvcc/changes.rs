@@ -153,8 +153,10 @@ impl Encode for Event {
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        let (kv, prev): (KeyValue, Option<KeyValue>) = Encode::decode_from(reader, what)?;
-        let is_valid = prev.as_ref().is_none_or(|it| it.key() == kv.key() && it.version() > 0);
+        let kv = KeyValue::decode_from(reader, what)?;
+        let prev = Option::<KeyValue>::decode_from(reader, what)?;
+        let is_valid =
+            prev.as_ref().is_none_or(|prev| prev.key() == kv.key() && prev.version() > 0);
         if is_valid { Ok(Self { kv, prev }) } else { Err(Malformed { what }) }
     }
 }
@@ -162,7 +164,10 @@ impl Encode for Event {
 impl fmt::Debug for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.kv)?;
-        self.prev.as_ref().map_or(Ok(()), |prev| write!(f, " was {prev:?}"))
+        if let Some(prev) = &self.prev {
+            write!(f, " was {prev:?}")?;
+        }
+        Ok(())
     }
 }
 
@@ -270,8 +275,8 @@ impl MvccReader {
             if !self.is_available(from.0) {
                 return Err(self.oldest_available());
             }
-            if let Some(stopped) = collector.collect(&versions) {
-                return Ok(stopped);
+            if let Some(next) = collector.collect(&versions) {
+                return Ok(next);
             }
             let Some(last) = versions.last().filter(|_| versions.len() == step) else {
                 return Ok((published.next(), 0));
@@ -291,8 +296,8 @@ impl MvccReader {
         loop {
             let (chunk, published) = self.history_chunk(from, max_records.min(CHUNK_RECORDS))?;
             let Some(last) = chunk.records().next_back() else { return Ok((published.next(), 0)) };
-            if let Some(stopped) = collector.collect(chunk.records()) {
-                return Ok(stopped);
+            if let Some(next) = collector.collect(chunk.records()) {
+                return Ok(next);
             }
             from = last.next_position();
             max_records -= chunk.records().count();
@@ -313,7 +318,9 @@ impl MvccReader {
         if self.is_available(from) { Ok(()) } else { Err(self.oldest_available()) }
     }
 
-    /// Returns published records from a position on, and the published revision.
+    /// Returns up to `max` published records from a position on, and the published revision.
+    ///
+    /// Fails with the compacted revision if some of the records are no longer available.
     fn history_chunk(
         &self,
         from: Position,
@@ -373,10 +380,11 @@ impl ChangeCollector<'_> {
 
     fn build_event(&self, record: &Record) -> Event {
         let needs_prev = self.query.include_prev && record.version() != 1;
-        let prev = needs_prev.then(|| self.prev_version(record)).flatten();
+        let prev = if needs_prev { self.prev_version(record) } else { None };
         Event { kv: KeyValue::new(record.clone()), prev }
     }
 
+    /// Returns the key of `record` as it was before its transaction, if that is still available.
     fn prev_version(&self, record: &Record) -> Option<KeyValue> {
         let before = Revision::new(record.main().get() - 1);
         let prev = self.index.get(record.key(), before)?;

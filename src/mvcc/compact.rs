@@ -32,8 +32,10 @@ use crate::error::{Error, Result};
 /// Copying a block that a state snapshot still uses costs as much as examining this many records.
 const BLOCK_COPY_WORK: usize = 32;
 
-/// While there is garbage, this many blocks can wait to be repacked. They lose more records
-/// meanwhile, so fewer are copied. A block has pages of at most 2 MiB.
+/// While there is garbage, this many sparse blocks can wait to be repacked.
+///
+/// A waiting block loses more records, so repacking it later copies fewer. The pages of one block
+/// take at most 2 MiB.
 const MAX_WAITING_BLOCKS: usize = 48;
 
 /// The limits of a GC step.
@@ -61,7 +63,7 @@ pub(super) struct GcProgress {
     goal: Option<Revision>,
     /// GC has freed all records before this position that a compaction at `goal` discards.
     next: Position,
-    /// The ids of the blocks to repack, in this order. A block can be gone by its turn.
+    /// The ids of the blocks to repack, in this order. A merge can remove a block while it waits.
     sparse_blocks: VecDeque<Position>,
     /// Where repacking continues in the first of these blocks.
     next_repacked: Position,
@@ -159,6 +161,7 @@ impl Mvcc {
         if self.gc.is_complete(Some(compacted)) {
             return limits.defragments && self.repack_fragmented_blocks(left);
         }
+
         let min_protected = self.min_protected_revision(limits.max_pinned_revisions);
         let goal =
             self.index.pins.advance_gc_bound(compacted, min_protected, limits.oldest_watched);
@@ -170,24 +173,31 @@ impl Mvcc {
         let candidates = candidates.take_while(|record| record.main() <= goal).take(left);
         let candidates: Vec<Record> = candidates.cloned().collect();
         drop(history);
+
         let mut dropped = Vec::new();
         for batch in candidates.chunks(PREFETCH_KEYS) {
-            // A first version supersedes at most a tombstone, and a tombstone before the goal was
-            // removed when GC reached it.
-            let superseding = batch.iter().filter(|it| it.version() != 1 || it.main() == goal);
+            // Skip first versions before the goal. They supersede at most a tombstone, which GC
+            // has removed when it reached that tombstone.
+            let superseding =
+                batch.iter().filter(|record| record.version() != 1 || record.main() == goal);
             self.index.compact(&superseding.collect::<Batch<_>>(), goal, &mut dropped);
-            left = left.saturating_sub(batch.len() + self.remove_from_history(&mut dropped));
+            let copy_work = self.remove_from_history(&mut dropped);
+            left = left.saturating_sub(batch.len() + copy_work);
             self.gc.next = batch[batch.len() - 1].next_position();
             if left == 0 {
                 return true;
             }
         }
+
         self.gc.mark_goal_reached();
-        if self.gc.is_complete(Some(compacted)) {
+        let is_complete = self.gc.is_complete(Some(compacted));
+        if is_complete {
             self.index.sizes.mark_clean();
         }
-        let defragments = limits.defragments && self.gc.is_complete(Some(compacted));
-        !self.gc.sparse_blocks.is_empty() || (defragments && self.repack_fragmented_blocks(left))
+        if !self.gc.sparse_blocks.is_empty() {
+            return true;
+        }
+        limits.defragments && is_complete && self.repack_fragmented_blocks(left)
     }
 
     /// Repacks the queued blocks a few records at a time, until only `waiting` blocks are left.
@@ -242,7 +252,9 @@ impl Mvcc {
         for record in dropped.drain(..) {
             let removed = history.remove(&record);
             self.index.sizes.remove(&record);
-            cost += if removed.copied { BLOCK_COPY_WORK } else { 0 };
+            if removed.copied {
+                cost += BLOCK_COPY_WORK;
+            }
             self.gc.sparse_blocks.extend(removed.sparse_block);
         }
         cost
@@ -252,9 +264,8 @@ impl Mvcc {
     ///
     /// It equals the compacted revision when GC is complete.
     pub fn collected(&self) -> Option<Revision> {
-        let goal = self.gc.goal;
         let (next, _) = self.gc.next;
-        goal.map(|goal| goal.min(Revision::new(next.get().saturating_sub(1))))
+        self.gc.goal.map(|goal| goal.min(Revision::new(next.get().saturating_sub(1))))
     }
 }
 

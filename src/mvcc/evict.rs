@@ -21,12 +21,14 @@ const STEP_RECORDS: usize = 64;
 /// The progress of eviction.
 #[derive(Default)]
 pub(super) struct Eviction {
-    /// The records before this position are evicted, except those in the two lists.
+    /// The records before this position are evicted, except those in `reloaded` and `held`.
     pub(super) next: Position,
-    /// The positions of stubs that have got their values back.
+    /// The positions before `next` where [`Mvcc::reload`] has replaced a stub by its whole record.
     reloaded: Vec<Position>,
-    /// The positions of values whose copy on disk is damaged. They stay until the files change.
+    /// The positions of values whose copy on disk is damaged. These values stay in memory until
+    /// the store gets new history files.
     held: Vec<Position>,
+    /// The memory of the copies that eviction makes.
     pages: RecordPages,
 }
 
@@ -54,7 +56,7 @@ impl Mvcc {
         self.index.sizes.values() as u64
     }
 
-    /// Returns the total size of such values that this store has written. It never decreases.
+    /// Returns the total size of all evictable values that were ever written. It never decreases.
     pub fn written_value_bytes(&self) -> u64 {
         self.written_value_bytes
     }
@@ -69,6 +71,7 @@ impl Mvcc {
         let Some(end) = self.files().map(|files| (files.revision().next(), 0)) else {
             return false;
         };
+
         while self.value_bytes() > budget {
             if work == 0 {
                 return true;
@@ -88,7 +91,10 @@ impl Mvcc {
         false
     }
 
-    /// Evicts up to `max` records. Returns the position after them, unless there was none.
+    /// Evicts up to `max` records in `range`, and stops when the values fit into `budget`.
+    ///
+    /// Returns the position after the last record that it has processed, or `None` if there is no
+    /// such record.
     fn evict_range(&mut self, range: Range<Position>, max: usize, budget: u64) -> Option<Position> {
         let index = &self.index;
         let files = self.files()?;
@@ -102,14 +108,16 @@ impl Mvcc {
                 held.push(old.position());
                 return Some(old.clone());
             }
-            Some(index.replace(old, pages.copy_as_stub(old)))
+            let copy = pages.copy_as_stub(old);
+            Some(index.replace(old, copy))
         })
     }
 
     /// Returns up to `max` records in a range of positions.
     pub fn records_in(&self, range: &Range<Position>, max: usize) -> Vec<Record> {
         let history = self.index.history.read();
-        let records = history.iter_from(range.start).take_while(|it| it.position() < range.end);
+        let records =
+            history.iter_from(range.start).take_while(|record| record.position() < range.end);
         records.take(max).cloned().collect()
     }
 
@@ -121,10 +129,14 @@ impl Mvcc {
         let index = &self.index;
         let range = (main, sub)..(main, sub.saturating_add(1));
         let reload = |old: &Record| Some(index.replace(old, old.with_value(bytes)?));
-        let is_reloaded = index.history.write().replace(range, 1, reload).is_some();
-        if is_reloaded && (main, sub) < self.eviction.next {
+        let after_replaced = index.history.write().replace(range, 1, reload);
+        if after_replaced.is_none() {
+            return false;
+        }
+        // Eviction does not return to a position that it has passed, unless that is in this list.
+        if (main, sub) < self.eviction.next {
             self.eviction.reloaded.push((main, sub));
         }
-        is_reloaded
+        true
     }
 }

@@ -56,9 +56,12 @@ impl PinnedHistory {
 /// A hash that is computed in steps: first the search for garbage, then the records in order.
 pub struct HashProgress<'a> {
     hash: DataHash,
+    /// Yields whether each record is garbage, from the newest record to the oldest.
     search: Box<dyn Iterator<Item = bool> + Send + 'a>,
-    /// Whether each of the next records is garbage. The next one is last.
+    /// The results of `search` so far. Once `search` has ended, the last item belongs to the next
+    /// item of `records`.
     garbage: Vec<bool>,
+    /// The records that are not hashed yet, from the oldest to the newest.
     records: Box<dyn Iterator<Item = &'a Record> + Send + 'a>,
 }
 
@@ -72,12 +75,15 @@ impl HashProgress<'_> {
                 budget = budget.saturating_sub(SEARCH_COST);
                 continue;
             }
+
             let Some(record) = self.records.next().filter(|record| record.main() <= revision)
             else {
                 return Some(self.hash);
             };
             let is_garbage = self.garbage.pop() == Some(true);
-            if !(is_garbage || (record.is_tombstone() && Some(record.main()) == compacted)) {
+            let is_left_out =
+                is_garbage || (record.is_tombstone() && Some(record.main()) == compacted);
+            if !is_left_out {
                 self.hash.value = checksum(self.hash.value, &record.digest().to_le_bytes());
             }
             budget = budget.saturating_sub(1 + record.as_bytes().len() / HASHED_BYTES_PER_KEY);

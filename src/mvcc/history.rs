@@ -48,10 +48,17 @@ pub(super) struct RecordRemoval {
 /// The result of [`MvccHistory::repack`].
 #[derive(Debug, Default)]
 pub(super) struct RepackStep {
-    /// The old records with their copies, which must replace them in the index.
-    pub(super) moved: Vec<(Record, Record)>,
+    /// The copied records. The caller must replace each original by its copy in the index.
+    pub(super) moved: Vec<MovedRecord>,
     /// The position to continue at, or `None` at the end of the block.
     pub(super) next: Option<Position>,
+}
+
+/// A record that was copied to another page.
+#[derive(Debug)]
+pub(super) struct MovedRecord {
+    pub(super) original: Record,
+    pub(super) copy: Record,
 }
 
 /// The result of [`MvccHistory::find_fragmented`].
@@ -84,6 +91,13 @@ impl MvccHistory {
         if !self.tail.reaches(position) {
             self.seal_tail();
         }
+        // The tail checks the order of its own records.
+        debug_assert!(
+            self.blocks
+                .last_key_value()
+                .is_none_or(|(_, last)| last.last_position() < Some(position)),
+            "the positions ascend from block to block"
+        );
         self.len += 1;
         self.tail.push(position, record);
         if self.tail.totals().records >= BLOCK_RECORDS {
@@ -111,6 +125,7 @@ impl MvccHistory {
     /// The chunk is empty only if there are no such records. It does not borrow the history, and it
     /// stays the same when records are removed later.
     pub(super) fn chunk(&self, first: Position, last: Revision, max: usize) -> HistoryChunk {
+        // Returns the slots of the chunk in a block, or `None` if it has no record from `first` on.
         let span = |block: &HistoryBlock| {
             let begin = block.slot_from(first);
             let begin = begin + block.slots()[begin..].iter().position(Option::is_some)?;
@@ -136,8 +151,10 @@ impl MvccHistory {
 
     /// Returns the id of the block that covers the position, or `None` if the tail does.
     fn block_of(&self, position: Position) -> Option<Position> {
-        let block = || self.blocks.range(..=position).next_back().map(|(id, _)| *id);
-        if self.is_in_tail(position) { None } else { block() }
+        if self.is_in_tail(position) {
+            return None;
+        }
+        self.blocks.range(..=position).next_back().map(|(id, _)| *id)
     }
 
     fn is_in_tail(&self, position: Position) -> bool {
@@ -162,22 +179,27 @@ impl MvccHistory {
             self.tail.remove(position, record);
             let has_gaps = self.tail.gaps >= MAX_TAIL_GAP_BYTES;
             self.tail.is_queued = has_gaps;
-            let sparse_block = has_gaps.then(|| self.seal_tail()).flatten();
+            let sparse_block = if has_gaps { self.seal_tail() } else { None };
             return RecordRemoval { copied: false, sparse_block };
         }
+
         let found = self.blocks.range_mut(..=position).next_back();
         let (&block_id, block) = found.expect("the history has the records of the index");
         let is_shared = Arc::strong_count(block) > 1;
         let block = Arc::make_mut(block);
         block.remove(position, record);
+
         let remaining = block.totals().records;
         let is_sparse = remaining > 0 && block.has_gaps(2);
         if remaining.is_multiple_of(MERGE_CHECK_INTERVAL) && !is_sparse {
             let copied = self.merge_with_neighbor(block_id);
             return RecordRemoval { copied: is_shared || copied, sparse_block: None };
         }
-        let is_new = is_sparse && !std::mem::replace(&mut block.is_queued, true);
-        RecordRemoval { copied: is_shared, sparse_block: is_new.then_some(block_id) }
+        if is_sparse && !block.is_queued {
+            block.is_queued = true;
+            return RecordRemoval { copied: is_shared, sparse_block: Some(block_id) };
+        }
+        RecordRemoval { copied: is_shared, sparse_block: None }
     }
 
     /// Copies some records of a block into `pages`, starting at position `from`.
@@ -194,18 +216,24 @@ impl MvccHistory {
         let mut slot = block.slot_from(from);
         let mut moved = Vec::with_capacity(REPACK_RECORDS);
         if slot == 0 {
-            // Records of several blocks would keep each other's page in memory.
+            // Each block gets its own pages. A page that two blocks share would stay in memory
+            // until the records of both are gone.
             *pages = RecordPages::default();
         }
+
         pages.expect_copies_of(block.iter_from(from));
         block.iter_from(from).take(REPACK_RECORDS).for_each(Record::prefetch);
-        while let Some(found) = block.slots().get(slot).filter(|_| moved.len() < REPACK_RECORDS) {
+        while moved.len() < REPACK_RECORDS
+            && let Some(found) = block.slots().get(slot)
+        {
             if let Some(record) = found {
                 let copy = pages.copy(record);
-                moved.push((block.replace(slot, copy.clone()), copy));
+                let original = block.replace(slot, copy.clone());
+                moved.push(MovedRecord { original, copy });
             }
             slot += 1;
         }
+
         let next =
             block.iter_from(block.position(slot).unwrap_or(END)).next().map(Record::position);
         if next.is_none() {
@@ -232,7 +260,10 @@ impl MvccHistory {
         let mut next = None;
         for slot in block.slot_from(first)..block.slot_from(range.end) {
             let Some(record) = &block.slots()[slot] else { continue };
-            let Some(new) = (max > 0).then(|| copy(record)).flatten() else { break };
+            if max == 0 {
+                break;
+            }
+            let Some(new) = copy(record) else { break };
             next = Some(new.next_position());
             max -= 1;
             block.replace(slot, new);
@@ -261,19 +292,23 @@ impl MvccHistory {
     /// Removes the block if it is empty. Returns whether a block was copied.
     pub(super) fn merge_with_neighbor(&mut self, block_id: Position) -> bool {
         let Some(own) = self.blocks.get_key_value(&block_id) else { return false };
-        if own.1.totals().records == 0 {
+        let (_, block) = own;
+        if block.totals().records == 0 {
             self.blocks.remove(&block_id);
             return false;
         }
+
         let before = self.blocks.range(..block_id).next_back().map(|before| (before, own));
         let after = self.blocks.range(block_id..).nth(1).map(|after| (own, after));
         let pair = before.into_iter().chain(after).find(|((_, left), (_, right))| {
             left.totals().records + right.totals().records <= BLOCK_RECORDS
-                // The queue would lose it, because its id ends.
+                // The merged block has the id of the left one, so the queue of blocks to repack
+                // would no longer find the right one.
                 && !right.is_queued
                 && right.last_position().is_some_and(|last| left.reaches(last))
         });
         let Some(((&left, _), (&right, _))) = pair else { return false };
+
         let right = self.blocks.remove(&right).expect("the id is that of a block");
         let left = self.blocks.get_mut(&left).expect("the id is that of a block");
         Arc::make_mut(left).append(Arc::unwrap_or_clone(right));
@@ -288,12 +323,13 @@ impl MvccHistory {
     /// Returns the records at or before a revision. Later changes do not affect them.
     pub(super) fn pin(&self, upto: Revision) -> PinnedRecords {
         let end = (upto.next(), 0);
-        let mut blocks: Vec<_> = self.blocks.range(..end).map(|(_, it)| Arc::clone(it)).collect();
+        let mut blocks: Vec<_> =
+            self.blocks.range(..end).map(|(_, block)| Arc::clone(block)).collect();
         if self.is_in_tail((upto, u32::MAX)) {
             blocks.push(Arc::new(self.tail.clone()));
         }
         // Only the last of these blocks can also contain later records.
-        if let Some(last) = blocks.last_mut().filter(|it| it.last_position() >= Some(end)) {
+        if let Some(last) = blocks.last_mut().filter(|last| last.last_position() >= Some(end)) {
             Arc::make_mut(last).truncate(end);
         }
         blocks.pop_if(|last| last.slots().is_empty());
@@ -350,9 +386,9 @@ impl PinnedRecords {
     }
 
     fn blocks_in(&self, range: &Range<Position>) -> std::slice::Iter<'_, Arc<HistoryBlock>> {
-        let is_before = |it: &Arc<HistoryBlock>| it.last_position() < Some(range.start);
+        let is_before = |block: &Arc<HistoryBlock>| block.last_position() < Some(range.start);
         let later = &self.0[self.0.partition_point(is_before)..];
-        later[..later.partition_point(|it| it.position(0) < Some(range.end))].iter()
+        later[..later.partition_point(|block| block.position(0) < Some(range.end))].iter()
     }
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Record> {

@@ -5,11 +5,16 @@
 //! from splits, merges and replacements, a reader waits for the writer only while the writer
 //! changes a key in the same leaf.
 //!
-//! The simpler design, one lock around one map, made readers wait 60 µs for a busy writer.
-//!
 //! No thread holds two tree locks at once, and a leaf lock is held only under a tree lock. Only the
 //! writer holds several leaf locks, and only shared ones (`prefetch.rs`). So these locks cannot
 //! deadlock, and a thread that holds the tree lock exclusively has exclusive access to every leaf.
+//!
+//! Reads run on the callers' threads while the event loop writes. With one lock around one map, a
+//! get beside a busy writer takes 64 µs instead of 1 µs. Two levels of ordinary locks are enough,
+//! because a read fixes its revision first and ignores later versions: a range read that moves from
+//! leaf to leaf still returns one state. `scc::TreeIndex`, the best of the existing concurrent
+//! maps, scans ranges at half the speed of a standard map. A persistent map makes writes five times
+//! slower.
 
 use std::borrow::Cow;
 use std::ops::{ControlFlow, Range};
@@ -18,7 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockUpgradableReadGuard as Upgradable};
 
-use super::history::MvccHistory;
+use super::history::{MovedRecord, MvccHistory};
 use super::leaf::{KeyVersions, Leaf};
 use super::pins::RevisionPins;
 use super::prefetch::{PREFETCH_KEYS, leaves_of};
@@ -82,6 +87,14 @@ impl<'a> WalkRange<'a> {
     }
 }
 
+/// The result of [`KeyIndex::update`].
+pub(super) struct KeyUpdate {
+    /// The new version of the key.
+    pub(super) record: Record,
+    /// The previous version, if the key was live.
+    pub(super) before: Option<Record>,
+}
+
 /// Methods for readers.
 impl KeyIndex {
     pub(super) fn published(&self) -> Revision {
@@ -127,7 +140,7 @@ impl KeyIndex {
             let revision = self.resolve_revision(at)?;
             let found = read(revision);
             let readable = self.compacted().is_none_or(|compacted| compacted <= revision);
-            if let (Ok(found), true) = (found, readable) {
+            if readable && let Ok(found) = found {
                 return Ok((revision, found));
             }
         }
@@ -176,10 +189,12 @@ impl KeyIndex {
             (Some(key), Order::Descending) if span.range.contains(key) => end = Some(key.into()),
             _ => {}
         }
-        let mut epoch = None;
+
+        let mut first_epoch = None;
         while end.as_ref().is_none_or(|end| start.as_ref() < end.as_ref()) {
             let tree = self.tree.read();
-            if *epoch.get_or_insert(tree.epoch) != tree.epoch {
+            let expected_epoch = *first_epoch.get_or_insert(tree.epoch);
+            if tree.epoch != expected_epoch {
                 return Err(IndexReplaced);
             }
             match tree.visit(&mut Walk::new(&start, end.as_deref(), span.order, at, visitor)) {
@@ -223,15 +238,15 @@ impl KeyIndex {
 impl KeyIndex {
     /// Adds a version of `key`: the record that `build` returns.
     ///
-    /// `build` receives the previous version if the key is live. Returns the new version and the
-    /// previous live one.
+    /// `build` receives the previous version if the key is live.
     pub(super) fn update(
         &self,
         key: &[u8],
         build: impl FnOnce(Option<&Record>) -> Record,
-    ) -> (Record, Option<Record>) {
+    ) -> KeyUpdate {
         let tree = self.tree.read();
-        let (record, before, fits) = tree.update_leaf(key, |leaf| {
+        let mut needs_split = false;
+        let update = tree.update_leaf(key, |leaf| {
             // Readers can use the leaf while the record is allocated and filled.
             let leaf = leaf.upgradable_read();
             let found = leaf.find(key);
@@ -239,22 +254,24 @@ impl KeyIndex {
             let before = slot.and_then(KeyVersions::newest_live).cloned();
             let record = build(before.as_ref());
             if found.is_err() && leaf.is_full() {
-                return ((record, before, false), None);
+                needs_split = true;
+                return (KeyUpdate { record, before }, None);
             }
             let change = Upgradable::upgrade(leaf).put(found, record.clone());
-            ((record, before, true), change)
+            (KeyUpdate { record, before }, change)
         });
         drop(tree);
-        if !fits {
+
+        if needs_split {
             let mut tree = self.tree.write();
             tree.split(key);
             tree.update_leaf(key, |leaf| {
                 let mut leaf = leaf.write();
                 let found = leaf.find(key);
-                ((), leaf.put(found, record.clone()))
+                ((), leaf.put(found, update.record.clone()))
             });
         }
-        (record, before)
+        update
     }
 
     /// Returns the newest version of `key`, which can be a tombstone.
@@ -266,7 +283,7 @@ impl KeyIndex {
 
     /// Adds an existing record. Returns the previous version if the key was live.
     pub(super) fn insert(&self, record: &Record) -> Option<Record> {
-        self.update(record.key(), |_| record.clone()).1
+        self.update(record.key(), |_| record.clone()).before
     }
 
     /// Adds a new record to the history.
@@ -286,9 +303,11 @@ impl KeyIndex {
         self.compacted.store(stored, Ordering::Release);
     }
 
-    /// Removes the versions that some records supersede, for a compaction at `at` or after them.
+    /// Removes the versions that `records` supersede, for a compaction at `at`.
     ///
-    /// Removes a record too if it is a tombstone before `at`. Appends all of them to `dropped`.
+    /// None of `records` is after `at`. A tombstone among them is removed too if it is before `at`.
+    /// Appends every removed version to `dropped`.
+    ///
     /// Reads before `at` must already fail when this is called.
     pub(super) fn compact(&self, records: &[&Record], at: Revision, dropped: &mut Vec<Record>) {
         let tree = self.tree.read();
@@ -305,22 +324,23 @@ impl KeyIndex {
             }
         }
         drop(tree);
-        sparse.into_iter().for_each(|key| self.tree.write().merge_sparse(key));
+        for key in sparse {
+            self.tree.write().merge_sparse(key);
+        }
     }
 
-    /// Replaces the first record of each pair by the second one, which is its copy.
-    pub(super) fn relocate(&self, moved: &[(Record, Record)]) {
+    /// Replaces each original record in the tree by its copy.
+    pub(super) fn relocate(&self, moved: &[MovedRecord]) {
         let tree = self.tree.read();
         for batch in moved.chunks(PREFETCH_KEYS) {
-            for ((old, new), leaf) in
-                batch.iter().zip(leaves_of(&tree, batch.iter().map(|it| &it.0)))
-            {
-                leaf.write().relocate(old, new.clone());
+            let leaves = leaves_of(&tree, batch.iter().map(|moved| &moved.original));
+            for (MovedRecord { original, copy }, leaf) in batch.iter().zip(leaves) {
+                leaf.write().relocate(original, copy.clone());
             }
         }
     }
 
-    /// Replaces `old` in the tree by `new`, which can have the other form. Returns `new`.
+    /// Replaces `old` in the tree by its copy `new`, which can be whole or a stub. Returns `new`.
     pub(super) fn replace(&self, old: &Record, new: Record) -> Record {
         self.tree.read().leaf_of(old.key()).write().relocate(old, new.clone());
         self.sizes.change_values(new.evictable_bytes(), old.evictable_bytes());
@@ -340,16 +360,20 @@ impl KeyIndex {
         if other.has_stubs() {
             self.expect_stubs();
         }
-        // A reader that gets the new files also sees the new GC bound, and no new tree is older.
+
+        // Exchange the trees while the files are locked. A reader that gets the new files then also
+        // sees the new GC bound, and a reader that has seen the new tree never gets the old files.
         let mut files = self.files.write();
         self.swap_trees(other);
         std::mem::swap(&mut *files, &mut *other.files.write());
         drop(files);
+
         self.sizes.swap(&other.sizes);
         drop(own_history);
         *other.history.write() = history;
     }
 
+    /// Exchanges the trees, with their published revisions, compacted revisions and GC bounds.
     fn swap_trees(&self, other: &Self) {
         let mut tree = std::mem::take(&mut *other.tree.write());
         let published = other.published();

@@ -31,7 +31,7 @@ impl KeyValue {
 
     /// Copies the key and the value, so that a cache can keep them without other records.
     pub(crate) fn detached(&self) -> Self {
-        // A hidden value would take memory that nothing counts.
+        // Do not copy a large hidden value: `value_len` reports 0, so a cache would not count it.
         let record = if self.hides_value { self.record.to_stub() } else { self.record.detached() };
         Self { record, ..*self }
     }
@@ -51,7 +51,7 @@ impl KeyValue {
         self
     }
 
-    /// Returns an upper bound for the encoded size, with a length of up to 5 bytes.
+    /// Returns an upper bound for the encoded size. The length prefix takes up to 5 bytes.
     pub(crate) fn encoded_bytes(&self) -> usize {
         let hidden = if self.hides_value { self.record.value_len() } else { 0 };
         5 + self.record.whole_bytes() - hidden - self.hidden_prefix_len as usize
@@ -71,7 +71,7 @@ impl KeyValue {
         &self.record
     }
 
-    /// Replaces the record by another form of it.
+    /// Replaces the record by a copy, for example a stub by its whole record.
     pub(super) fn set_record(&mut self, record: Record) {
         self.record = record;
     }
@@ -256,7 +256,7 @@ impl Encode for KeyValue {
     /// Copies the record, so that it does not keep the whole input in memory.
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         let record = Record::detached_from_bytes(&Bytes::decode_from(reader, what)?).ok();
-        // Every change of a store has a next position.
+        // Reject the greatest sub-revision, because `Record::next_position` would overflow.
         let record = record.filter(|record| record.position().1 < u32::MAX);
         record.map(Self::new).ok_or(Malformed { what })
     }
@@ -266,9 +266,9 @@ impl PartialEq for KeyValue {
     fn eq(&self, other: &Self) -> bool {
         let metadata =
             |kv: &Self| (kv.create_revision(), kv.mod_revision(), kv.version(), kv.lease());
-        let same = self.record.ptr_eq(&other.record)
-            && (self.hidden_prefix_len, self.hides_value)
-                == (other.hidden_prefix_len, other.hides_value);
+        let is_identical = self.record.ptr_eq(&other.record)
+            && self.hidden_prefix_len == other.hidden_prefix_len
+            && self.hides_value == other.hides_value;
         let is_value_equal = || {
             if self.lacks_value() || other.lacks_value() {
                 return self.value_len() == other.value_len()
@@ -276,7 +276,8 @@ impl PartialEq for KeyValue {
             }
             self.value() == other.value()
         };
-        same || (metadata(self) == metadata(other) && self.key() == other.key() && is_value_equal())
+        is_identical
+            || (metadata(self) == metadata(other) && self.key() == other.key() && is_value_equal())
     }
 }
 

@@ -94,9 +94,9 @@ impl KeyRange {
         if end.as_ref() > MIN_KEY {
             return Self { start, end };
         }
-        // No key is before `end`, so the range is empty. As the end of a range, these values have
-        // another meaning. Use the empty range `start..start` instead. If `start` is the smallest
-        // key, use a larger one, because it also becomes the end.
+        // No key is before `end`, so the range is empty. But an empty end means a single key, and
+        // `MIN_KEY` means no end, so use the empty range `start..start` instead. For the same
+        // reason, replace a `start` that is `MIN_KEY` by a larger key.
         let start = if start == MIN_KEY { Bytes::from_static(&[0, 0]) } else { start };
         Self { end: start.clone(), start }
     }

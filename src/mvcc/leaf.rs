@@ -148,6 +148,14 @@ pub(super) struct Leaf {
     older: OlderVersions,
 }
 
+/// The place of a record in a leaf.
+struct VersionLocation {
+    /// The index of the slot of the record's key.
+    at: usize,
+    /// The number of versions of that key before the record.
+    before: usize,
+}
+
 /// The creation or deletion of a key.
 #[derive(Clone, Copy)]
 pub(super) struct LivenessChange {
@@ -197,8 +205,8 @@ impl Leaf {
 
     /// Recomputes the heads of all keys.
     fn rebuild_heads(&mut self) {
-        for (head_of, slot) in self.heads.iter_mut().zip(self.slots.iter().flatten()) {
-            *head_of = key_head(slot.newest.key(), self.prefix_len);
+        for (head, slot) in self.heads.iter_mut().zip(self.slots.iter().flatten()) {
+            *head = key_head(slot.newest.key(), self.prefix_len);
         }
     }
 
@@ -342,35 +350,35 @@ impl Leaf {
         self.find(key).expect("the leaf has the key")
     }
 
-    /// Returns the slot of a record of this leaf, and the number of versions before the record.
-    fn locate(&self, record: &Record) -> (usize, usize) {
+    /// Finds a record, which must be in this leaf.
+    fn locate(&self, record: &Record) -> VersionLocation {
         let at = self.find_present(record.key());
         let slot = self.slot(at);
-        let is_record = |it: &Record| it.ptr_eq(record);
+        let is_record = |version: &Record| version.ptr_eq(record);
         if is_record(slot.newest()) {
-            return (at, slot.older().map_or(0, KeyHistory::len));
+            return VersionLocation { at, before: slot.older().map_or(0, KeyHistory::len) };
         }
         let older = slot.older().expect("the tree and the history agree");
-        // Garbage collection asks for one of the oldest versions. This finds it without a read.
-        let before = older
-            .iter_from(0)
-            .take(2)
-            .position(is_record)
-            .unwrap_or_else(|| older.partition_point(|it| it.position() < record.position()));
+        // Garbage collection usually asks for one of the two oldest versions. Compare their
+        // addresses first, because the binary search would fetch records from memory.
+        let before = older.iter_from(0).take(2).position(is_record).unwrap_or_else(|| {
+            older.partition_point(|version| version.position() < record.position())
+        });
         assert!(older.get(before).is_some_and(is_record), "the tree and the history agree");
-        (at, before)
+        VersionLocation { at, before }
     }
 
-    /// Removes the versions before a record, and with `is_discarded` that tombstone too.
+    /// Moves the versions before `record` to `dropped`.
     ///
-    /// Removes the slot if no version is left.
+    /// If `is_discarded`, the record is a tombstone and is dropped too. Removes the slot if no
+    /// version is left.
     pub(super) fn compact(
         &mut self,
         record: &Record,
         is_discarded: bool,
         dropped: &mut Vec<Record>,
     ) {
-        let (at, before) = self.locate(record);
+        let VersionLocation { at, before } = self.locate(record);
         let is_newest = self.slot(at).newest().ptr_eq(record);
         self.older.drain_front(at, before + usize::from(is_discarded && !is_newest), dropped);
         if is_discarded && is_newest {
@@ -382,7 +390,7 @@ impl Leaf {
 
     /// Replaces a record of this leaf by its copy.
     pub(super) fn relocate(&mut self, old: &Record, new: Record) {
-        let (at, before) = self.locate(old);
+        let VersionLocation { at, before } = self.locate(old);
         match self.older.get_mut(at).and_then(|older| older.get_mut(before)) {
             Some(version) => *version = new,
             None => self.slots[at].as_mut().expect("the slot is used").newest = new,
@@ -404,7 +412,7 @@ impl Leaf {
         right
     }
 
-    /// Moves slots between this leaf and `right`, the next one, until both have as many.
+    /// Moves slots between this leaf and `right`, the next one, until each has half of them.
     pub(super) fn balance(&mut self, right: &mut Self) {
         let half = (self.len + right.len) / 2;
         if self.len > half {
@@ -430,8 +438,8 @@ impl Leaf {
         other.older.move_to(from, &mut self.older, self.len);
         self.len += taken.len();
         other.len = from;
-        for (to, from) in room.iter_mut().zip(taken) {
-            *to = from.take();
+        for (target, source) in room.iter_mut().zip(taken) {
+            *target = source.take();
         }
         self.rebuild_heads();
     }

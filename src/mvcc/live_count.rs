@@ -33,22 +33,26 @@ impl LiveCount {
 
     /// Returns the sum of several counts. No writer may change them meanwhile.
     pub(super) fn sum<'a>(counts: impl IntoIterator<Item = &'a Self>) -> Self {
-        let (live, last_change) = counts.into_iter().fold((0, 0), |(live, last_change), count| {
-            let (more, at) = count.load();
-            (live + more, at.max(last_change))
-        });
+        let mut live = 0;
+        let mut last_change = 0;
+        for count in counts {
+            let count = count.load();
+            live += count.live;
+            last_change = last_change.max(count.last_change);
+        }
         Self::new(live, last_change)
     }
 
-    pub(super) fn load(&self) -> (usize, u64) {
+    pub(super) fn load(&self) -> LoadedCount {
         // The order matters: see the documentation of the type.
         let live = self.live.load(Acquire);
-        (live, self.last_change.load(Acquire))
+        let last_change = self.last_change.load(Acquire);
+        LoadedCount { live, last_change }
     }
 
     /// Returns the number of live keys at `at`, or `None` if the count includes later changes.
     pub(super) fn live_at(&self, at: Revision) -> Option<usize> {
-        let (live, last_change) = self.load();
+        let LoadedCount { live, last_change } = self.load();
         (last_change <= at.get()).then_some(live)
     }
 
@@ -63,6 +67,13 @@ impl LiveCount {
         self.last_change.store(change.revision.get(), Relaxed);
         self.live.store(live, Release);
     }
+}
+
+/// The fields of a [`LiveCount`], as plain numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LoadedCount {
+    pub(super) live: usize,
+    pub(super) last_change: u64,
 }
 
 #[cfg(test)]

@@ -14,21 +14,21 @@ use crate::error::Result;
 /// sockets again, and the transport may use the same runtime.
 pub const STEP_KEYS: usize = 4096;
 
-/// How often a read can lose its pin before it fails.
+/// A read fails when it has lost its pin this many times.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// Work that can need values to continue, because it compares them.
+/// Work that compares values, and pauses when they must be read from disk.
 pub trait NeedsValues {
     /// Returns the stubs whose values the next step needs, up to a full batch.
     fn missing(&self) -> Vec<KeyValue>;
 
-    /// Accepts the result of [`missing`](Self::missing), with the values.
+    /// Receives the keys that [`missing`](Self::missing) has returned, now with their values.
     fn provide(&mut self, whole: Vec<KeyValue>);
 }
 
 /// A read that can run in steps on one view of the store.
 pub trait ReadInSteps {
-    /// The default has not started.
+    /// The state of the read between two steps. The default value is a read that has not started.
     type Progress: Default + NeedsValues;
     type Output: KeyValues;
 
@@ -69,10 +69,13 @@ impl ReadInSteps for Query {
 /// disturb them. If the pin falls too far behind, the read starts again, up to [`MAX_ATTEMPTS`].
 pub struct LongRead<R: ReadInSteps> {
     started: Option<StartedRead<R::Progress>>,
+    /// The number of attempts that have failed because GC ignored their pin.
     lost_pins: u32,
+    /// See [`oldest_revision`](Self::oldest_revision).
     oldest: Revision,
 }
 
+/// The current attempt of a [`LongRead`].
 struct StartedRead<P> {
     /// The newest and the compacted revision when the read started.
     revision: Revision,
@@ -102,7 +105,7 @@ impl<R: ReadInSteps> LongRead<R> {
         mut budget: usize,
     ) -> Result<Option<R::Output>> {
         let mut started = self.started.take().unwrap_or_else(|| {
-            // In this order, the compacted revision is not after the newest one.
+            // Load the compacted revision first, so that it cannot be after `revision`.
             let compacted = reader.compacted();
             let revision = reader.revision();
             StartedRead { revision, compacted, pin: None, progress: R::Progress::default() }
@@ -113,10 +116,12 @@ impl<R: ReadInSteps> LongRead<R> {
             Err(ReadError::Unreadable(error)) => return Err(error),
             Err(ReadError::Replaced) => return Ok(None),
         };
+
         let oldest = || {
             let oldest = read.oldest_revision().unwrap_or(started.revision);
             oldest.min(started.revision).max(started.compacted.unwrap_or_default())
         };
+        // Check that GC has freed nothing that this step has needed.
         let is_intact = match &started.pin {
             Some(pin) => match pin.check(pin.revision()) {
                 Ok(()) => true,
@@ -129,10 +134,13 @@ impl<R: ReadInSteps> LongRead<R> {
             None => reader.compacted() == started.compacted || reader.compacted() <= Some(oldest()),
         };
         if !is_intact {
+            // `self.started` stays `None`, so the next step starts again.
             return Ok(None);
         }
+
         self.oldest = oldest();
         if output.is_none() {
+            // If the revision is compacted before it can be pinned, the next step starts again.
             let pin = started.pin.or_else(|| reader.pin(Some(oldest())).ok());
             self.started = pin.map(|pin| StartedRead { pin: Some(pin), ..started });
         }
@@ -146,17 +154,15 @@ impl<R: ReadInSteps> NeedsValues for LongRead<R> {
     }
 
     fn provide(&mut self, whole: Vec<KeyValue>) {
-        self.started
-            .as_mut()
-            .expect("a started read has requested the values")
-            .progress
-            .provide(whole);
+        let started = self.started.as_mut().expect("a started read has requested the values");
+        started.progress.provide(whole);
     }
 }
 
 /// A range read of a write transaction that the writer leaves to the caller's thread.
 ///
-/// It reads the state at its place in the transaction, which it keeps readable with a pin.
+/// It sees the changes that the transaction has made before the read, and no later ones. A pin
+/// keeps that state readable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeferredRange {
     pub(super) query: Query,
@@ -177,9 +183,12 @@ impl DeferredRange {
         let page = scan.step(self.pin.index(), &self.query, self.at, budget);
         // The pin can be older than the read, because only published revisions can be pinned.
         self.pin.check(self.at.revision)?;
-        Ok(page.unwrap_or_else(|IndexReplaced| {
-            *scan = RangeScan::default();
-            None
-        }))
+        match page {
+            Ok(page) => Ok(page),
+            Err(IndexReplaced) => {
+                *scan = RangeScan::default();
+                Ok(None)
+            }
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! The multi-version key-value store: keys, their versions and the history of all changes.
 //!
+//! The watchers (`watch/`) are part of this module: they are cursors into that history.
+//!
 //! # Revisions
 //!
 //! The store is an ordered map from keys to values that keeps old versions until a compaction
@@ -91,6 +93,12 @@
 //! A snapshot saves the records in history files. Beyond a budget, the oldest saved values then
 //! leave the memory (`evict.rs`), and their records become *stubs*. Keys and metadata always stay,
 //! so only a read that returns or compares such a value needs a file (`value_files.rs`).
+//!
+//! # Watchers
+//!
+//! A watcher reads the changes of its range through a [`MvccReader`] (`changes.rs`), like any other
+//! reader. `watch/` keeps the position of each watcher, notifies it of new changes, and reports
+//! which revisions GC must keep for it. The rest of this module does not use `watch/`.
 //!
 //! # Invariants
 //!
@@ -258,7 +266,8 @@ impl Mvcc {
 
     /// Returns the number of live keys in a range, with the changes of a suspended transaction.
     ///
-    /// This takes logarithmic time, because the counts in the tree are all for that state.
+    /// This takes logarithmic time, because the stored counts of the tree describe the newest
+    /// state, so the query can use all of them.
     pub fn count_newest(&self, range: &KeyRange) -> usize {
         let view = MvccView::new(&self.index, self.revision.next(), self.compacted());
         let page = view.query(&Query { count_only: true, ..Query::new(range.clone()) });
@@ -291,6 +300,7 @@ impl Mvcc {
             self.index.published() <= self.revision,
             "the published revision never decreases"
         );
+        debug_assert!(self.compacted() <= Some(self.revision), "the newest revision is readable");
         self.index.publish(self.revision);
     }
 
@@ -376,10 +386,12 @@ impl Mvcc {
         is_wanted: impl Fn(&Record) -> bool,
         mut visit: impl FnMut(KeyValue),
     ) {
-        // Search the history, because its records are next to each other in memory.
+        // Scanning the history is faster than scanning the index, because records with consecutive
+        // positions are next to each other in memory.
         let history = self.index.history.read();
         for record in history.iter_from(Position::default()).filter(|record| is_wanted(record)) {
-            let is_newest = self.index.newest(record.key()).is_some_and(|it| it.ptr_eq(record));
+            let is_newest =
+                self.index.newest(record.key()).is_some_and(|newest| newest.ptr_eq(record));
             if is_newest && !record.is_tombstone() {
                 visit(KeyValue::new(record.clone()));
             }
@@ -399,6 +411,8 @@ impl Mvcc {
     /// Every read sees either the old or the new content. Returns the old content: freeing it takes
     /// a while, so the caller can do that on another thread.
     pub fn replace(&mut self, other: Self) -> Self {
+        // The readers hold this store's `Arc` of the index. So the contents of the two indexes are
+        // exchanged, and each `Arc` is swapped twice, which leaves it where it was.
         let mut old = other;
         self.index.swap(&old.index);
         std::mem::swap(&mut self.index, &mut old.index);

@@ -1,4 +1,4 @@
-//! The versions of the keys of a leaf before their newest ones.
+//! The older versions of the keys in a leaf: all versions except the newest one of each key.
 
 use std::collections::VecDeque;
 
@@ -13,10 +13,12 @@ use super::record::Record;
 /// allocation. After a compaction of a million keys, that took up to 170 ms.
 const MAX_INLINE: usize = 7;
 
-/// The number of keys by which the capacity of [`OlderVersions`] grows. Takes more than 120 bytes.
+/// The number of keys by which the capacity of [`OlderVersions`] grows.
+///
+/// This many items take more than 120 bytes, for the reason given at [`MAX_INLINE`].
 const GROWTH: usize = 8;
 
-/// The older versions of all keys in a leaf. Most keys have none, and these take one bit.
+/// The older versions of all keys in a leaf. A key without any takes only one bit.
 #[derive(Default)]
 pub(super) struct OlderVersions {
     /// Bit `n` is set if the key in slot `n` has older versions.
@@ -47,6 +49,8 @@ fn mask(count: usize) -> u64 {
 
 impl OlderVersions {
     /// Returns the index in `items` for a slot: the number of set bits before its own.
+    ///
+    /// The index is `Ok` if the slot has older versions, or else `Err`, as in a binary search.
     fn index_of(&self, slot: usize) -> Result<usize, usize> {
         let at = (self.slots & mask(slot)).count_ones() as usize;
         let has_versions = self.slots & !mask(slot) & mask(slot + 1) != 0;
@@ -105,7 +109,8 @@ impl OlderVersions {
     pub(super) fn drain_front(&mut self, slot: usize, count: usize, taken: &mut Vec<Record>) {
         let Some(item) = self.get_mut(slot).filter(|_| count > 0) else { return };
         if count < item.len() {
-            return item.drain_front(count, taken);
+            item.drain_front(count, taken);
+            return;
         }
         match self.take(slot) {
             KeyHistory::One(record) => taken.push(record),
@@ -172,11 +177,11 @@ impl KeyHistory {
         }
     }
 
-    /// Returns the number of versions for which `old` is true. These must come before all others.
-    pub(super) fn partition_point(&self, old: impl Fn(&Record) -> bool) -> usize {
+    /// Returns the number of versions for which `is_old` is true. They must come first.
+    pub(super) fn partition_point(&self, is_old: impl Fn(&Record) -> bool) -> usize {
         let (front, back) = self.slices();
-        let in_front = front.partition_point(&old);
-        if in_front < front.len() { in_front } else { in_front + back.partition_point(old) }
+        let in_front = front.partition_point(&is_old);
+        if in_front < front.len() { in_front } else { in_front + back.partition_point(is_old) }
     }
 
     /// Returns all versions except the first `skipped`. There must be at least that many.

@@ -87,7 +87,9 @@ impl PinnedHistory {
         self.records.large_value_bytes()
     }
 
-    /// Returns the whole forms of some of the records, which must ascend. Blocks for stubs.
+    /// Returns `records` with their values. They must be from this history, ascending by position.
+    ///
+    /// The iterator blocks while it reads the values of stubs from disk.
     pub fn whole<'a>(
         &'a self,
         records: impl Iterator<Item = &'a Record>,
@@ -123,8 +125,12 @@ impl PinnedHistory {
     fn garbage(&self) -> &BitSet {
         self.garbage.get_or_init(|| {
             let mut garbage = BitSet::default();
-            let indexes = (0..self.records.len()).rev().zip(self.find_garbage());
-            indexes.filter(|(_, is_garbage)| *is_garbage).for_each(|(at, _)| garbage.insert(at));
+            let indexes = (0..self.records.len()).rev();
+            for (index, is_garbage) in indexes.zip(self.find_garbage()) {
+                if is_garbage {
+                    garbage.insert(index);
+                }
+            }
             garbage
         })
     }
@@ -139,12 +145,15 @@ impl PinnedHistory {
     /// At or before the compacted revision, only the newest record of each key is kept, unless it
     /// is a tombstone before that revision.
     pub(super) fn find_garbage(&self) -> impl Iterator<Item = bool> {
-        let at = self.compacted.filter(|_| self.collected != self.compacted);
-        let mut seen = BTreeSet::new();
+        let uncollected = self.compacted.filter(|_| self.collected != self.compacted);
+        let mut seen_keys = BTreeSet::new();
         self.records.iter().rev().map_while(move |record| {
-            let at = at?;
-            let is_discarded = || record.is_tombstone() && record.main() < at;
-            Some(record.main() <= at && (!seen.insert(record.key()) || is_discarded()))
+            let compacted = uncollected?;
+            if record.main() > compacted {
+                return Some(false);
+            }
+            let is_newest = seen_keys.insert(record.key());
+            Some(!is_newest || (record.is_tombstone() && record.main() < compacted))
         })
     }
 }
@@ -157,12 +166,13 @@ pub struct HistoryPart {
 }
 
 impl HistoryPart {
-    /// Returns the whole forms of the records. Blocks for stubs.
+    /// Returns the records with their values. The iterator blocks while it reads values from disk.
     pub fn whole(&self) -> impl Iterator<Item = Result<Record>> {
         whole(self.files.as_deref(), self.records.iter_in(self.range.clone()))
     }
 }
 
+/// Returns `records` with their values, which it reads from `files` one batch at a time.
 fn whole<'a>(
     files: Option<&dyn ValueFiles>,
     mut records: impl Iterator<Item = &'a Record>,
@@ -179,6 +189,7 @@ fn whole<'a>(
     })
 }
 
+/// Takes the next batch from `records`, and replaces its stubs by whole records.
 fn read_batch<'a>(
     files: Option<&dyn ValueFiles>,
     records: impl Iterator<Item = &'a Record>,
@@ -192,12 +203,18 @@ fn read_batch<'a>(
             break;
         }
     }
+    if missing_bytes == 0 {
+        return Ok(batch);
+    }
+
     let read = match files {
-        _ if missing_bytes == 0 => Ok(()),
         Some(files) => files.read(&mut batch, ReadPattern::Sequential),
         None => Err(Error::corrupt("the store has no history files")),
     };
-    read.or_else(|cause| check_whole(&batch, cause)).map(|()| batch)
+    if let Err(cause) = read {
+        check_whole(&batch, cause)?;
+    }
+    Ok(batch)
 }
 
 impl fmt::Debug for PinnedHistory {

@@ -44,12 +44,12 @@ impl RevisionPins {
         watched: Option<Revision>,
     ) -> Revision {
         let counts = self.counts.lock();
-        let first = counts.range(min_protected..).next().map(|(revision, _)| *revision);
+        let oldest_pin = counts.range(min_protected..).next().map(|(revision, _)| *revision);
         // A watcher can request previous values, so keep the state before its first change too.
         let before = |revision: Revision| Revision::new(revision.get().saturating_sub(1));
         let watched = watched.filter(|watched| *watched >= min_protected);
         let watched = watched.map(|watched| before(watched).max(min_protected));
-        let goal = first.into_iter().chain(watched).fold(compacted, Revision::min);
+        let goal = oldest_pin.into_iter().chain(watched).fold(compacted, Revision::min);
         // Store the bound while the pins are locked. A pin that is created afterwards cannot be
         // before the bound, because it cannot be before the compacted revision.
         self.gc_bound.fetch_max(goal.get() + 1, Ordering::AcqRel);
@@ -146,7 +146,7 @@ impl Clone for RevisionPin {
     }
 }
 
-/// Pins are equal if they pin the same revision, also of different members.
+/// Pins are equal if they pin the same revision, even if they belong to different stores.
 impl PartialEq for RevisionPin {
     fn eq(&self, other: &Self) -> bool {
         self.revision == other.revision

@@ -4,9 +4,9 @@
 //! consecutive changes of one revision. Each run is two or three compact numbers:
 //!
 //! ```text
-//!   (length - 1) * 4 + 2 if within a revision + 1 if the sub-revision follows
-//!   the distance of its main revision from the last one of the previous run
-//!   its first sub-revision, unless that is 0
+//!   1. (length - 1) * 4, plus 2 if the run is within one revision, plus 1 if number 3 follows
+//!   2. the first main revision of the run, minus the last main revision of the previous run
+//!   3. the first sub-revision of the run, which is omitted if it is 0
 //! ```
 
 use bytes::{Bytes, BytesMut};
@@ -57,12 +57,18 @@ impl FromIterator<Position> for PositionList {
         let mut current: Option<PositionRun> = None;
         for position in positions {
             len += 1;
-            if !current.as_mut().is_some_and(|run| run.extend(position)) {
-                let next = PositionRun { first: position, len: 1, is_within_revision: false };
-                current.replace(next).inspect(|run| run.write(&mut last_main, &mut out));
+            if let Some(run) = &mut current {
+                let is_added = run.extend(position);
+                if is_added {
+                    continue;
+                }
+                run.write(&mut last_main, &mut out);
             }
+            current = Some(PositionRun { first: position, len: 1, is_within_revision: false });
         }
-        current.inspect(|run| run.write(&mut last_main, &mut out));
+        if let Some(run) = current {
+            run.write(&mut last_main, &mut out);
+        }
         Self { encoded: out.freeze(), len }
     }
 }
@@ -115,10 +121,14 @@ impl PositionRun {
         fits
     }
 
+    /// Appends the run. `last_main` is the last main revision of the previous run, and is updated.
     fn write(self, last_main: &mut u64, out: &mut BytesMut) {
         let (main, sub) = self.first;
         let flags = u64::from(self.is_within_revision) << 1 | u64::from(sub > 0);
-        ((self.len - 1) << 2 | flags, main.get() - *last_main).encode_to(out);
+        let head = (self.len - 1) << 2 | flags;
+        let distance = main.get() - *last_main;
+        head.encode_to(out);
+        distance.encode_to(out);
         if sub > 0 {
             sub.encode_to(out);
         }
@@ -127,8 +137,10 @@ impl PositionRun {
 
     /// Reads a run. Returns `None` if it is truncated, or has a position that no store reaches.
     fn read(reader: &mut ByteReader, last_main: &mut u64) -> Option<Self> {
-        let (head, distance): (u64, u64) = Encode::decode_from(reader, "run").ok()?;
+        let head = u64::decode_from(reader, "run").ok()?;
+        let distance = u64::decode_from(reader, "run").ok()?;
         let sub = if head & 1 == 1 { u32::decode_from(reader, "run").ok()? } else { 0 };
+
         let len = (head >> 2) + 1;
         let is_within_revision = head & 2 == 2;
         let main = last_main.checked_add(distance).filter(|main| *main < COUNTER_LIMIT)?;
@@ -137,8 +149,13 @@ impl PositionRun {
         } else {
             sub == 0 && main + len <= COUNTER_LIMIT
         };
+        if !is_valid {
+            return None;
+        }
+
         let run = Self { first: (Revision::new(main), sub), len, is_within_revision };
-        is_valid.then_some(run).inspect(|run| *last_main = run.last().0.get())
+        *last_main = run.last().0.get();
+        Some(run)
     }
 }
 
@@ -158,11 +175,12 @@ impl PositionCursor {
             self.next_run();
         }
         if let Some(run) = self.run.filter(|run| run.first < target) {
-            self.advance(if run.is_within_revision {
+            let skipped = if run.is_within_revision {
                 u64::from(target.1 - run.first.1)
             } else {
                 target.0.get() - run.first.0.get() + u64::from(target.1 > 0)
-            });
+            };
+            self.advance(skipped);
         }
         self.run.is_some_and(|run| run.first == target)
     }

@@ -1,9 +1,9 @@
-//! Loads what the index has for several keys into the processor's cache, before they are changed.
+//! Loads the index entries of several keys into the processor's cache, before the keys change.
 //!
 //! The lookup of a key follows about six pointers, and waits for the memory at each. The processor
 //! can wait for several loads at once if they do not depend on each other. Each loop below
-//! therefore takes one step for all keys. A lock would end this overlap, so the leaves are locked
-//! once, in a loop of their own.
+//! therefore takes one step for all keys. Taking a lock makes the processor wait for its pending
+//! loads, so the leaves are locked once, in a loop of their own.
 
 use std::hint::black_box;
 
@@ -42,7 +42,7 @@ pub(super) fn prefetch_newest<'k>(tree: &KeyTree, keys: impl Iterator<Item = &'k
     }
 }
 
-/// Returns the leaf of each record, and prefetches the list of versions that has the record.
+/// Returns the leaf of each record, and prefetches the older versions of its key.
 pub(super) fn leaves_of<'t, 'r>(
     tree: &'t KeyTree,
     records: impl Iterator<Item = &'r Record>,
@@ -60,14 +60,17 @@ fn find_leaves<'t>(
     visit: impl FnOnce(&[KeyVersions<'_>]),
 ) -> Batch<&'t RwLock<Leaf>> {
     let leaves: Batch<_> = keys.iter().map(|key| tree.leaf_of(key)).collect();
+    // Load the lock of each leaf into the cache, without taking it.
     for leaf in &leaves {
         black_box(leaf.is_locked());
     }
     let locked: Batch<_> = leaves.iter().map(|leaf| leaf.read()).collect();
     locked.iter().for_each(|leaf| leaf.prefetch_heads());
+
     let slots = locked.iter().zip(keys).filter_map(|(leaf, key)| leaf.likely_slot(key));
     let slots: Batch<_> = slots.collect();
     visit(&slots);
+
     let older: Batch<_> = slots.iter().filter_map(|slot| slot.older()).collect();
     for older in &older {
         black_box(older.len());

@@ -112,10 +112,10 @@ impl Query {
 
     pub(super) fn has_filters(&self) -> bool {
         let none = RevisionBounds::default();
-        self.skips_reserved || (self.mod_revision, self.create_revision) != (none, none)
+        self.skips_reserved || self.mod_revision != none || self.create_revision != none
     }
 
-    /// Returns whether the key passes the filters.
+    /// Returns whether the record passes the filters on its revisions.
     pub(super) fn matches_filters(&self, record: &Record) -> bool {
         self.mod_revision.contains(record.main())
             && self.create_revision.contains(record.create_revision())

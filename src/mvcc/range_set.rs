@@ -11,8 +11,8 @@ use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode}
 /// A set of keys: the union of some ranges. The default is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeSet {
-    /// In order. None is empty, and at least one key is between any two of them. So equal sets
-    /// have equal intervals, and the set covers a range only if one interval does.
+    /// In ascending order. No interval is empty, and no two intervals overlap or touch. So equal
+    /// sets have equal intervals, and the set covers a range only if one interval does.
     intervals: Vec<KeyInterval>,
 }
 
@@ -23,8 +23,8 @@ impl RangeSet {
         if new.is_empty() {
             return;
         }
-        let first = self.intervals.partition_point(|it| it.is_apart_before(&new));
-        let after = self.intervals.partition_point(|it| !new.is_apart_before(it));
+        let first = self.intervals.partition_point(|interval| interval.is_apart_before(&new));
+        let after = self.intervals.partition_point(|interval| !new.is_apart_before(interval));
         for merged in self.intervals.drain(first..after) {
             if merged.end_order() > new.end_order() {
                 new.end = merged.end;
@@ -42,15 +42,18 @@ impl RangeSet {
 
     /// Returns the ranges in order.
     pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
-        let range =
-            |it: &KeyInterval| KeyRange::from_etcd(&it.start, it.end.as_deref().unwrap_or(MIN_KEY));
+        let range = |interval: &KeyInterval| {
+            KeyRange::from_etcd(&interval.start, interval.end.as_deref().unwrap_or(MIN_KEY))
+        };
         self.intervals.iter().map(range)
     }
 
     /// Returns the set with `prefix` before each key.
     pub fn add_prefix(&self, prefix: &Bytes) -> Self {
         let mut set = Self::default();
-        self.ranges().for_each(|range| set.insert(&range.add_prefix(prefix)));
+        for range in self.ranges() {
+            set.insert(&range.add_prefix(prefix));
+        }
         set
     }
 
@@ -68,7 +71,10 @@ impl RangeSet {
                 right = after_b;
                 b.end.clone()
             };
-            intervals.extend(Some(KeyInterval { start, end }).filter(|it| !it.is_empty()));
+            let overlap = KeyInterval { start, end };
+            if !overlap.is_empty() {
+                intervals.push(overlap);
+            }
         }
         Self { intervals }
     }
@@ -81,7 +87,7 @@ impl RangeSet {
         self.find(key).is_some()
     }
 
-    /// Returns whether the set has all keys of a range, or the start of an empty range.
+    /// Returns whether the set has all keys of a range. For an empty range, it must have the start.
     pub fn covers(&self, range: &KeyRange) -> bool {
         if let Some(key) = range.single() {
             return self.contains(key.max(MIN_KEY));
@@ -105,8 +111,10 @@ impl RangeSet {
     }
 
     fn find(&self, key: &[u8]) -> Option<&KeyInterval> {
-        let after = self.intervals.partition_point(|it| it.start.as_ref() <= key);
-        self.intervals[..after].last().filter(|it| it.end.as_deref().is_none_or(|end| key < end))
+        let after = self.intervals.partition_point(|interval| interval.start.as_ref() <= key);
+        self.intervals[..after]
+            .last()
+            .filter(|interval| interval.end.as_deref().is_none_or(|end| key < end))
     }
 }
 
@@ -117,13 +125,14 @@ impl Encode for RangeSet {
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         let intervals: Vec<KeyInterval> = Encode::decode_from(reader, what)?;
-        let is_valid = intervals.iter().all(|it| !it.start.is_empty() && !it.is_empty())
-            && intervals.is_sorted_by(KeyInterval::is_apart_before);
+        let is_valid =
+            intervals.iter().all(|interval| !interval.start.is_empty() && !interval.is_empty())
+                && intervals.is_sorted_by(KeyInterval::is_apart_before);
         if is_valid { Ok(Self { intervals }) } else { Err(Malformed { what }) }
     }
 }
 
-/// The keys from `start` on, up to and without `end`.
+/// The keys from `start`, inclusive, to `end`, exclusive. An `end` of `None` means no end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyInterval {
     /// Never empty.

@@ -57,7 +57,8 @@ impl MvccReader {
 
     /// Runs a range query at once. [`LongRead`](super::LongRead) runs it in steps.
     pub fn query(&self, query: &Query) -> Result<RangePage> {
-        Ok(self.index.read(query.at, |at| RangeScan::run(&self.index, query, at))?.1)
+        let (_, page) = self.index.read(query.at, |at| RangeScan::run(&self.index, query, at))?;
+        Ok(page)
     }
 
     /// Pins `at`, or the newest revision, for a read that takes several calls.

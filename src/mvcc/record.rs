@@ -1,4 +1,14 @@
 //! A record: one version of a key, as shared bytes that never change.
+//!
+//! A new record is appended to a *page*, which it shares with the records before it. A page is
+//! freed with its last record, so garbage collection copies the remaining records of a sparse part
+//! of the history to new pages. The crate `append-only-bytes` provides the pages, and contains the
+//! `unsafe` code that lets one owner extend a buffer while other threads read it.
+//!
+//! An allocation for each record would cost about 32 bytes more, and after a deletion of most keys,
+//! the remaining records would keep almost all memory in use. With pages and a header of variable
+//! length, a million keys with values of 256 bytes take 358 MiB instead of 413. A slice of `Bytes`
+//! could share a page too, but takes four words instead of two.
 
 mod stub;
 
@@ -35,7 +45,7 @@ pub const MAX_PINNED_VALUE_BYTES: usize = 64;
 /// The bit in the first byte that marks a stub.
 const STUB_FLAG: u8 = 0x80;
 
-/// The size of what a stub has in place of its value.
+/// The size of the *tail* of a stub: the length and the CRC that it has in place of its value.
 const STUB_TAIL_BYTES: usize = 8;
 
 /// The size of a page.
@@ -135,7 +145,7 @@ impl Default for RecordPages {
 }
 
 impl RecordPages {
-    /// Chooses the size of the next pages for copies of these records, so that they just fit.
+    /// Chooses the size of the next pages, so that copies of these records just fill them.
     pub(super) fn expect_copies_of<'r>(&mut self, records: impl Iterator<Item = &'r Record>) {
         let bytes: usize = records.map(Record::page_bytes).sum();
         let pages = bytes.div_ceil(MAX_PACKED_BYTES).max(1);
@@ -244,7 +254,7 @@ impl Record {
         record
     }
 
-    /// Returns the encoded record, in its current form.
+    /// Returns the encoded record, as it is stored: whole or as a stub.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -285,36 +295,35 @@ impl Record {
 
     /// Returns the record if its bytes are valid. `header` is a buffer to reuse.
     fn checked(self, header: &mut BytesMut) -> Result<Self, &'static str> {
-        let record = &self;
         let bytes = self.as_bytes();
         let malformed = "header of a record is malformed";
-        let key_at = record.key_at();
+        let key_at = self.key_at();
         if !(NUMBERS_AT..=bytes.len()).contains(&key_at) {
             return Err(malformed);
         }
-        // Every record has exactly one encoding.
-        let numbers = record.all_numbers();
-        write_header(header, record.tag(), numbers);
+
+        // Encode the header again and compare it, so that every record has only one valid encoding.
+        let numbers = self.all_numbers();
+        write_header(header, self.tag(), numbers);
         if header[TAG_AT..] != bytes[TAG_AT..key_at] || u32::try_from(numbers[SUB]).is_err() {
             return Err(malformed);
         }
         if numbers[KEY_LEN] > (bytes.len() - key_at) as u64 {
             return Err("key of a record is longer than the record");
         }
-        if record.key().is_empty() {
+        if self.key().is_empty() {
             return Err("key of a record is empty");
         }
-        if record.is_stub() && !record.has_valid_stub_tail() {
+        if self.is_stub() && !self.has_valid_stub_tail() {
             return Err("stub of a record is malformed");
         }
-        let (main, _) = record.position();
-        let is_consistent = if record.is_tombstone() {
+
+        let (main, _) = self.position();
+        let is_consistent = if self.is_tombstone() {
             let [_, age, updates, _, lease] = numbers;
-            (age, updates, lease) == (0, 0, 0) && record.value_len() == 0
+            age == 0 && updates == 0 && lease == 0 && self.value_len() == 0
         } else {
-            record.create_revision().get() > 1
-                && record.create_revision() <= main
-                && record.version() > 0
+            self.create_revision().get() > 1 && self.create_revision() <= main && self.version() > 0
         };
         if main.get() < 2 || !is_consistent {
             return Err("revisions of a record are inconsistent");
@@ -338,7 +347,8 @@ impl Record {
 
     /// Returns the size that the record takes in a shared page, or 0 if it has its own allocation.
     pub(super) fn page_bytes(&self) -> usize {
-        Some(self.as_bytes().len()).filter(|bytes| *bytes < LARGE_BYTES).unwrap_or(0)
+        let len = self.as_bytes().len();
+        if len < LARGE_BYTES { len } else { 0 }
     }
 
     fn key_at(&self) -> usize {
@@ -353,7 +363,9 @@ impl Record {
 
     fn all_numbers(&self) -> [u64; LEASE + 1] {
         let mut numbers = [0; LEASE + 1];
-        numbers.iter_mut().zip(self.numbers()).for_each(|(to, number)| *to = number);
+        for (target, number) in numbers.iter_mut().zip(self.numbers()) {
+            *target = number;
+        }
         numbers
     }
 
@@ -452,14 +464,12 @@ pub(super) fn fmt_version(
     if record.is_tombstone() {
         return f.write_str(" deleted");
     }
-    let create = record.create_revision();
-    let version = record.version();
-    let lease = record.lease();
     match value {
         Some(value) => write!(f, "={}", value.escape_ascii())?,
         None => write!(f, " with {} bytes on disk", record.value_len())?,
     }
-    write!(f, " create {create} version {version}")?;
+    write!(f, " create {} version {}", record.create_revision(), record.version())?;
+    let lease = record.lease();
     if lease.get() == 0 { Ok(()) } else { write!(f, " lease {lease}") }
 }
 

@@ -50,6 +50,7 @@ impl Mvcc {
                 format!("invalid store revisions: current {revision}, compacted {compacted}");
             return Err(Error::corrupt(message));
         }
+
         let mut sorter = KeySorter::default();
         let sizes = RecordSizes::default();
         let mut has_stubs = false;
@@ -62,6 +63,7 @@ impl Mvcc {
             sizes.add(record);
             sorter.push(record.clone());
         })?;
+
         let mut keys = KeyReader {
             records: sorter.into_sorted().peekable(),
             collected,
@@ -77,6 +79,7 @@ impl Mvcc {
         if let Some(error) = error {
             return Err(error);
         }
+
         let gc = GcProgress::complete(collected);
         let index = KeyIndex::restored(tree, history, sizes);
         let mut mvcc =
@@ -128,7 +131,9 @@ fn restore_history(
     Ok(history)
 }
 
-/// Combines the sorted records of each key into one key, until one is inconsistent.
+/// Groups sorted records by key, and computes the totals of the store.
+///
+/// At the first inconsistent record, the iterator sets `error` and ends.
 struct KeyReader<'a, I: Iterator<Item = Record>> {
     /// Ascending by key, then by position.
     records: Peekable<I>,
@@ -169,16 +174,21 @@ impl<I: Iterator<Item = Record>> KeyReader<'_, I> {
     fn add_record(&mut self, previous: Option<&Record>, record: &Record) -> Option<()> {
         let live = previous.filter(|previous| !previous.is_tombstone());
         let is_consistent = match live {
+            // Up to `collected`, a key has one record, which is a tombstone only exactly there.
             _ if Some(record.main()) <= self.collected => {
                 previous.is_none()
                     && (!record.is_tombstone() || Some(record.main()) == self.collected)
             }
+            // GC may have freed the versions before the first compacted one.
             None if previous.is_none() && Some(record.main()) <= self.compacted => true,
+            // A put on a live key continues its generation.
             Some(live) if !record.is_tombstone() => {
                 record.create_revision() == live.create_revision()
                     && live.version().checked_add(1) == Some(record.version())
             }
+            // A live key can be deleted.
             Some(_) => true,
+            // A key that is not live can only be created.
             None => record.version() == 1 && record.create_revision() == record.main(),
         };
         if !is_consistent {
@@ -188,12 +198,13 @@ impl<I: Iterator<Item = Record>> KeyReader<'_, I> {
             self.error = Some(Error::corrupt(message));
             return None;
         }
+
         if let Some(live) = live {
             self.sizes.supersede(live);
         }
         let tombstone = Some(record).filter(|record| record.is_tombstone());
         let superseded = live.into_iter().chain(tombstone);
-        self.superseded.extend(superseded.map(|it| (record.main(), it.size())));
+        self.superseded.extend(superseded.map(|version| (record.main(), version.size())));
         Some(())
     }
 }

@@ -42,7 +42,7 @@ impl From<Revision> for ReadPoint {
     }
 }
 
-/// The progress of a query. The default has not started.
+/// The progress of a query. The default value is a query that has not started.
 #[derive(Default)]
 pub struct RangeScan {
     /// The last key that the walk has examined.
@@ -60,7 +60,8 @@ pub struct RangeScan {
     unsorted: Vec<SortedKey>,
     /// The keys of a sort by value whose values are not in memory. Their ranks are not set.
     stubs: Vec<SortedKey>,
-    /// The first keys in the order of a sort. The top is the last of them.
+    /// The keys that come first in the order of the sort, up to the limit. The top of the heap is
+    /// the last of them, which an earlier key displaces.
     heap: BinaryHeap<SortedKey>,
 }
 
@@ -91,6 +92,7 @@ impl RangeScan {
                 self.kvs.push(query.hide_value(key.kv));
             }
         }
+
         let Self { count, skipped, matches, mut kvs, .. } = std::mem::take(self);
         if query.sorts_by() != SortBy::Key {
             kvs.reverse();
@@ -123,6 +125,7 @@ impl RangeScan {
         }
     }
 
+    /// Continues the walk over the range until it is complete or `budget` is 0.
     fn walk(
         &mut self,
         index: &KeyIndex,
@@ -140,6 +143,7 @@ impl RangeScan {
         if after.is_none() && wanted < usize::MAX {
             self.kvs.reserve(wanted.min(1024));
         }
+
         let span = WalkRange::ordered(&query.range, order).after(after.as_deref());
         let mut visitor = ScanVisitor { scan: self, query, at, order, wanted, budget };
         index.walk(&span, at.revision, &mut visitor)?;
@@ -158,13 +162,20 @@ impl RangeScan {
 
 impl NeedsValues for RangeScan {
     fn missing(&self) -> Vec<KeyValue> {
+        let mut batch = Vec::new();
+        // The next step needs no values while it has other keys to add to the heap.
+        if !self.unsorted.is_empty() {
+            return batch;
+        }
         let mut bytes = 0;
-        let has_room = |kv: &&KeyValue| {
-            bytes += kv.value_len();
-            bytes - kv.value_len() < VALUE_BATCH_BYTES
-        };
-        let stubs = self.stubs.iter().filter(|_| self.unsorted.is_empty());
-        stubs.map(|key| &key.kv).take_while(has_room).cloned().collect()
+        for key in &self.stubs {
+            if bytes >= VALUE_BATCH_BYTES {
+                break;
+            }
+            bytes += key.kv.value_len();
+            batch.push(key.kv.clone());
+        }
+        batch
     }
 
     fn provide(&mut self, whole: Vec<KeyValue>) {
@@ -188,25 +199,29 @@ struct ScanVisitor<'a> {
 }
 
 impl ScanVisitor<'_> {
-    /// Returns the number of keys that must still pass the filters. After them, keys only count.
-    fn missing(&self) -> usize {
+    /// Returns how many more keys that pass the filters the scan needs.
+    ///
+    /// Once this is 0, the scan only counts the remaining keys, and does not examine them.
+    fn needed_matches(&self) -> usize {
         if self.query.skips_reserved && self.query.count_only {
             return usize::MAX;
         }
-        // With filters, only one more match shows that the limit has cut off some keys.
+        // With filters, the count cannot tell whether the limit has cut off keys. The scan must
+        // find one more match to know that.
         let extra = usize::from(self.query.has_filters() && !self.query.count_only);
         self.wanted.saturating_add(extra).saturating_sub(self.scan.matches)
     }
 
     fn collect(&mut self, leaf: &Leaf, slots: Range<usize>) {
         let query = self.query;
-        let missing = self.missing();
+        let needed = self.needed_matches();
         let live = leaf.live_records(slots, self.at);
         let mut records = SmallVec::<[&Record; LEAF_SLOTS]>::new();
         match self.order {
             Order::Ascending => records.extend(live),
             Order::Descending => records.extend(live.rev()),
         }
+
         let scan = &mut *self.scan;
         scan.count += records.len();
         if query.skips_reserved {
@@ -217,19 +232,24 @@ impl ScanVisitor<'_> {
         if query.has_filters() {
             records.retain(|record| query.matches_filters(record));
         }
-        records.truncate(missing);
+        records.truncate(needed);
         let first = scan.matches;
         scan.matches += records.len();
         records.truncate(self.wanted.saturating_sub(first));
-        // A slice has a known length, so `extend` builds each `KeyValue` in place. With `live`, it
-        // copies each one from the stack, which takes longer than the clone.
+
+        // A slice has a known length, so `extend` builds each `KeyValue` in place. From the leaf's
+        // iterator, `extend` would copy each one from the stack, which takes longer than the clone.
         let kvs = records.iter().map(|&record| KeyValue::new(record.clone()));
         match query.sorts_by() {
             SortBy::Key if query.keys_only => scan.kvs.extend(kvs.map(KeyValue::without_value)),
             SortBy::Key => scan.kvs.extend(kvs),
             _ => {
                 for key in kvs.zip(first..).map(|(kv, nth)| SortedKey::new(kv, nth, query)) {
-                    if key.lacks_value() { &mut scan.stubs } else { &mut scan.unsorted }.push(key);
+                    if key.lacks_value() {
+                        scan.stubs.push(key);
+                    } else {
+                        scan.unsorted.push(key);
+                    }
                 }
             }
         }
@@ -238,7 +258,7 @@ impl ScanVisitor<'_> {
 
 impl Visitor for ScanVisitor<'_> {
     fn visit_leaf(&mut self, leaf: &Leaf, slots: Range<usize>) -> ControlFlow<()> {
-        if self.missing() > 0 {
+        if self.needed_matches() > 0 {
             self.collect(leaf, slots.clone());
         } else {
             self.scan.count += leaf.count_live(slots.clone(), self.at);
@@ -255,8 +275,12 @@ impl Visitor for ScanVisitor<'_> {
     }
 
     fn visit_node(&mut self, count: &LiveCount) -> bool {
-        let live = count.live_at(self.at.revision).filter(|_| self.missing() == 0);
-        live.map(|live| self.scan.count += live).is_some()
+        if self.needed_matches() > 0 {
+            return false;
+        }
+        let Some(live) = count.live_at(self.at.revision) else { return false };
+        self.scan.count += live;
+        true
     }
 }
 

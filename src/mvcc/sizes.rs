@@ -47,7 +47,7 @@ impl RecordSizes {
         self.values.load(Ordering::Relaxed)
     }
 
-    /// Counts that `added` bytes of values have entered the memory, and `removed` have left it.
+    /// Adds `added` bytes to the size of the evictable values, and subtracts `removed` bytes.
     pub(super) fn change_values(&self, added: usize, removed: usize) {
         let values = (self.values() + added).checked_sub(removed);
         self.values.store(values.expect("the value was counted"), Ordering::Relaxed);
@@ -57,10 +57,10 @@ impl RecordSizes {
     pub(super) fn add(&self, record: &Record) {
         self.change_values(record.evictable_bytes(), 0);
         let bytes = record.size();
-        let is_live = !record.is_tombstone();
-        let live = is_live.then_some(&self.live);
-        for size in [&self.all, &self.readable].into_iter().chain(live) {
-            size.store(size.load(Ordering::Relaxed) + bytes, Ordering::Relaxed);
+        increase(&self.all, bytes);
+        increase(&self.readable, bytes);
+        if !record.is_tombstone() {
+            increase(&self.live, bytes);
         }
     }
 
@@ -88,15 +88,21 @@ impl RecordSizes {
 
     /// Exchanges the sizes of two stores whose contents are exchanged.
     pub(super) fn swap(&self, other: &Self) {
-        let theirs = [&other.all, &other.live, &other.readable, &other.values];
         let Self { all, live, readable, values } = self;
-        for (own, other) in [all, live, readable, values].into_iter().zip(theirs) {
-            own.store(
-                other.swap(own.load(Ordering::Relaxed), Ordering::Relaxed),
-                Ordering::Relaxed,
-            );
-        }
+        exchange(all, &other.all);
+        exchange(live, &other.live);
+        exchange(readable, &other.readable);
+        exchange(values, &other.values);
     }
+}
+
+fn increase(size: &AtomicUsize, bytes: usize) {
+    size.store(size.load(Ordering::Relaxed) + bytes, Ordering::Relaxed);
+}
+
+fn exchange(ours: &AtomicUsize, theirs: &AtomicUsize) {
+    let their_size = theirs.swap(ours.load(Ordering::Relaxed), Ordering::Relaxed);
+    ours.store(their_size, Ordering::Relaxed);
 }
 
 fn subtract(size: &AtomicUsize, record: &Record) {
@@ -119,12 +125,19 @@ pub(super) struct SupersededSizes {
     /// The newest revision that superseded a record.
     newest: Revision,
     /// The value of `total` after some of the revisions, oldest first. Never empty.
-    samples: VecDeque<(Revision, u64)>,
+    samples: VecDeque<SizeSample>,
+}
+
+/// The total size of the records that were superseded up to and including a revision.
+#[derive(Debug, Default)]
+struct SizeSample {
+    revision: Revision,
+    total: u64,
 }
 
 impl SupersededSizes {
     pub(super) fn new() -> Self {
-        let samples = VecDeque::from([(Revision::default(), 0)]);
+        let samples = VecDeque::from([SizeSample::default()]);
         Self { total: 0, newest: Revision::default(), samples }
     }
 
@@ -133,10 +146,10 @@ impl SupersededSizes {
     pub(super) fn add(&mut self, revision: Revision, bytes: usize) {
         assert!(revision >= self.newest, "records are superseded in the order of the revisions");
         if revision > self.newest {
-            let (_, first) = self.samples[0];
-            let (_, last) = self.samples[self.samples.len() - 1];
+            let first = self.samples[0].total;
+            let last = self.samples[self.samples.len() - 1].total;
             if self.total - last > (self.total - first) / SAMPLES {
-                self.samples.push_back((self.newest, self.total));
+                self.samples.push_back(SizeSample { revision: self.newest, total: self.total });
             }
             self.newest = revision;
         }
@@ -148,21 +161,21 @@ impl SupersededSizes {
         if revision >= self.newest {
             return 0;
         }
-        let next = self.samples.partition_point(|(at, _)| *at <= revision);
+        let next = self.samples.partition_point(|sample| sample.revision <= revision);
         let sample = next.checked_sub(1).and_then(|last| self.samples.get(last));
-        self.total - sample.map_or(0, |(_, total)| *total)
+        self.total - sample.map_or(0, |sample| sample.total)
     }
 
     /// Returns the oldest revision after which at most `bytes` were superseded.
     pub(super) fn oldest_within(&self, bytes: u64) -> Revision {
-        let is_larger = |(_, total): &(Revision, u64)| self.total - *total > bytes;
+        let is_larger = |sample: &SizeSample| self.total - sample.total > bytes;
         let first = self.samples.partition_point(is_larger);
-        self.samples.get(first).map_or(self.newest, |(at, _)| *at)
+        self.samples.get(first).map_or(self.newest, |sample| sample.revision)
     }
 
     /// Discards the samples that are needed only for revisions before `revision`.
     pub(super) fn forget_before(&mut self, revision: Revision) {
-        while self.samples.get(1).is_some_and(|(at, _)| *at <= revision) {
+        while self.samples.get(1).is_some_and(|sample| sample.revision <= revision) {
             self.samples.pop_front();
         }
     }

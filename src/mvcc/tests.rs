@@ -89,7 +89,9 @@ fn what_survives_a_compaction_in_one_step() {
         for main in 2..=17 {
             let mut write = mvcc.begin();
             match main {
-                6 | 12 | 16 => drop(write.delete(&KeyRange::key("k"))),
+                6 | 12 | 16 => {
+                    write.delete(&KeyRange::key("k"));
+                }
                 _ => {
                     if main % 2 == 1 {
                         write.put(b"other", b"", LeaseId::new(0));
@@ -131,6 +133,7 @@ fn inconsistent_records_are_rejected() {
     restore(None, 3, &[build("a", 2, 2, 1), build("a", 3, 2, 2)]).unwrap();
     restore(Some(3), 4, &[build("a", 3, 2, 2), tombstone(4)]).unwrap();
     restore(Some(3), 3, &[tombstone(3)]).unwrap();
+
     let last_sub =
         Record::tombstone(&mut RecordPages::default(), b"a", (Revision::new(3), u32::MAX));
     let wrong: [(Option<u64>, u64, &[Record]); 15] = [
@@ -267,10 +270,9 @@ fn every_concurrent_read_is_one_snapshot() {
             });
             if round % 20 == 0 {
                 let pinned = mvcc.pin_history();
-                let compacted = pinned.compacted();
                 let revision = pinned.revision();
                 let records = pinned.records().cloned().map(Ok);
-                let restored = Mvcc::restore(compacted, revision, records).unwrap();
+                let restored = Mvcc::restore(pinned.compacted(), revision, records).unwrap();
                 replaced.store(revision.get(), Ordering::SeqCst);
                 mvcc.replace(restored);
             }
@@ -349,8 +351,8 @@ fn read_all_keys(
             // (DUR-20).
             Err(error) => {
                 assert!(error.compacted_revision().is_some_and(|compacted| compacted > at));
-                let far = reader.revision().get() > at.get() + 10;
-                assert!(far || replaced.load(Ordering::SeqCst) >= at.get());
+                let is_far_behind = reader.revision().get() > at.get() + 10;
+                assert!(is_far_behind || replaced.load(Ordering::SeqCst) >= at.get());
                 return at;
             }
         }
@@ -427,6 +429,7 @@ fn a_pin_without_its_revision_does_not_delay_gc() {
     };
     put(&mut mvcc, 9);
     let pin = mvcc.reader().pin(Some(Revision::new(5))).unwrap();
+
     let mut newer = Mvcc::new();
     put(&mut newer, 49);
     newer.compact(Revision::new(40)).unwrap();
@@ -436,7 +439,7 @@ fn a_pin_without_its_revision_does_not_delay_gc() {
         oldest_watched: None,
         defragments: true,
     }) {}
-    drop(mvcc.replace(newer));
+    mvcc.replace(newer);
     assert!(pin.chunk(&KeyRange::all(), None, 9).unwrap_err().is_compacted());
     mvcc.compact(Revision::new(50)).unwrap();
     while mvcc.collect_garbage(GcLimits {
@@ -446,6 +449,7 @@ fn a_pin_without_its_revision_does_not_delay_gc() {
         defragments: true,
     }) {}
     assert_eq!(mvcc.collected(), Some(Revision::new(50)));
+
     // A pin whose revision still exists delays garbage collection.
     let pin = mvcc.reader().pin(None).unwrap();
     put(&mut mvcc, 3);

@@ -129,8 +129,8 @@ fn lower_bound(leaf: &Leaf, key: &[u8]) -> usize {
 
 /// Prepares two neighboring leaves for a new fence key between them. Returns their counts.
 ///
-/// `first` is the fence key of `left`, and `next` the one after both leaves. `last_change` is the
-/// last change in both together.
+/// `first` is the fence key of `left`, `fence` is the new one of `right`, and `next` is that of the
+/// leaf after `right`. `last_change` is the last revision that created or deleted a key in either.
 fn set_fence(
     left: &mut Leaf,
     right: &mut Leaf,
@@ -141,8 +141,8 @@ fn set_fence(
 ) -> (LiveCount, LiveCount) {
     left.set_prefix_len(common_prefix_len(first, fence));
     right.set_prefix_len(next.map_or(0, |next| common_prefix_len(fence, next)));
-    // The last change in each of the two leaves is not known. It is neither after the last change
-    // in both nor after the newest version in this one.
+    // The last change in a single leaf is not known, so use an upper bound: it is not after
+    // `last_change`, and not after the newest version in that leaf.
     let count = |leaf: &Leaf| {
         LiveCount::new(leaf.count_live_now(), last_change.min(leaf.newest_revision().get()))
     };
@@ -211,7 +211,8 @@ impl KeyTree {
         key: &[u8],
         write: impl FnOnce(&RwLock<Leaf>) -> (T, Option<LivenessChange>),
     ) -> T {
-        self.root.update_leaf(key, write).0
+        let (result, _) = self.root.update_leaf(key, write);
+        result
     }
 
     /// Continues a walk until it ends or must release the tree lock.
@@ -291,6 +292,7 @@ impl InnerNode {
             if count.live_at(walk.at) == Some(0) {
                 continue;
             }
+
             // Only the first and the last child can extend beyond the range of the walk.
             let starts_inside = at > first || walk.start <= fence;
             let ends_inside = match (walk.end, next_fence) {
@@ -302,6 +304,7 @@ impl InnerNode {
             if starts_inside && ends_inside && walk.visitor.visit_node(count) {
                 continue;
             }
+
             match &self.children {
                 Children::InnerNodes(nodes) => nodes[at].visit(next_fence, walk)?,
                 Children::Leaves(leaves) => {
@@ -322,20 +325,27 @@ impl InnerNode {
             let leaf = leaves.get_mut(at).map(RwLock::get_mut);
             leaf.is_some_and(|leaf| leaf.len() <= LEAF_SLOTS - MIN_FREE_SLOTS)
         };
-        let left_at = at.checked_sub(1).filter(|before| has_room(*before));
-        let Some(left_at) = left_at.or_else(|| has_room(at + 1).then_some(at)) else {
+        let left_at = if at > 0 && has_room(at - 1) {
+            at - 1
+        } else if has_room(at + 1) {
+            at
+        } else {
             return false;
         };
         let right_at = left_at + 1;
+
         let (left, right) = leaves.split_at_mut(right_at);
         let left = left[left_at].get_mut();
         let right = right[0].get_mut();
         left.balance(right);
-        let last_change = LiveCount::sum(&self.counts[left_at..=right_at]).load().1;
+
+        let last_change = LiveCount::sum(&self.counts[left_at..=right_at]).load().last_change;
         let fence = FenceKey::from(separator(left.last_key(), right.slot(0).key()));
         let next = self.fences.get(right_at + 1).or(next);
-        (self.counts[left_at], self.counts[right_at]) =
+        let (left_count, right_count) =
             set_fence(left, right, &self.fences[left_at], &fence, next, last_change);
+        self.counts[left_at] = left_count;
+        self.counts[right_at] = right_count;
         self.fences.remove(right_at);
         self.fences.insert(right_at, &fence);
         true
@@ -351,35 +361,38 @@ impl InnerNode {
         if self.balance(at, next) {
             return None;
         }
+
         let next = self.fences.get(right_at).or(next);
-        let (fence, left, right) = match &mut self.children {
+        let (fence, left_count, right_count) = match &mut self.children {
             Children::InnerNodes(nodes) => {
                 let inner = &mut nodes[at];
                 let right = inner.split(key, next)?;
-                let counts = (LiveCount::sum(&inner.counts), LiveCount::sum(&right.counts));
+                let left_count = LiveCount::sum(&inner.counts);
+                let right_count = LiveCount::sum(&right.counts);
                 let fence = FenceKey::from(right.first_fence());
                 nodes.insert(right_at, right);
-                (fence, counts.0, counts.1)
+                (fence, left_count, right_count)
             }
             Children::Leaves(leaves) => {
                 let left = leaves[at].get_mut();
                 assert!(left.is_full(), "only a full leaf is split");
                 let mut right = left.split(lower_bound(left, key));
-                let (_, last_change) = self.counts[at].load();
+                let last_change = self.counts[at].load().last_change;
                 let last = left.last_key();
                 let fence = FenceKey::from(separator(last, right.first_key().unwrap_or(key)));
-                let counts =
+                let (left_count, right_count) =
                     set_fence(left, &mut right, &self.fences[at], &fence, next, last_change);
                 if leaves.len() == leaves.capacity() {
                     leaves.reserve_exact(GROWTH_LEAVES);
                 }
                 leaves.insert(right_at, RwLock::new(right));
-                (fence, counts.0, counts.1)
+                (fence, left_count, right_count)
             }
         };
         self.fences.insert(right_at, &fence);
-        self.counts[at] = left;
-        self.counts.insert(right_at, right);
+        self.counts[at] = left_count;
+        self.counts.insert(right_at, right_count);
+
         let len = self.fences.len();
         if len <= INNER_CHILDREN {
             return None;
@@ -425,20 +438,22 @@ impl InnerNode {
 
     /// Returns whether the child at index `left` should be merged with the one after it.
     fn should_merge(&self, left: usize) -> bool {
-        let right = left + 1;
-        let (left, right, sparse, max_merged) = match &self.children {
-            Children::InnerNodes(nodes) => {
-                let len = |at| nodes.get(at).map(|inner: &Self| inner.fences.len());
-                (len(left), len(right), SPARSE_CHILDREN, MAX_MERGED_CHILDREN)
-            }
-            Children::Leaves(leaves) => {
-                let len = |at| leaves.get(at).map(|leaf: &RwLock<Leaf>| leaf.read().len());
-                (len(left), len(right), SPARSE_SLOTS, MAX_MERGED_SLOTS)
-            }
+        let (sparse, max_merged) = match self.children {
+            Children::InnerNodes(_) => (SPARSE_CHILDREN, MAX_MERGED_CHILDREN),
+            Children::Leaves(_) => (SPARSE_SLOTS, MAX_MERGED_SLOTS),
         };
-        let Some((left, right)) = left.zip(right) else { return false };
-        let less = left.min(right);
-        less == 0 || (less <= sparse && left + right <= max_merged)
+        let Some(left_len) = self.child_len(left) else { return false };
+        let Some(right_len) = self.child_len(left + 1) else { return false };
+        let smaller = left_len.min(right_len);
+        smaller == 0 || (smaller <= sparse && left_len + right_len <= max_merged)
+    }
+
+    /// Returns the number of children or keys of the child at index `at`, if there is one.
+    fn child_len(&self, at: usize) -> Option<usize> {
+        match &self.children {
+            Children::InnerNodes(nodes) => nodes.get(at).map(|inner| inner.fences.len()),
+            Children::Leaves(leaves) => leaves.get(at).map(|leaf| leaf.read().len()),
+        }
     }
 
     /// Merges the child after index `left` into the child at that index.
@@ -489,8 +504,10 @@ impl<V: Visitor> Walk<'_, V> {
         ends_inside: bool,
     ) -> ControlFlow<WalkStop> {
         let first = if starts_inside { 0 } else { lower_bound(leaf, self.start) };
-        let last =
-            self.end.filter(|_| !ends_inside).map_or(leaf.len(), |end| lower_bound(leaf, end));
+        let last = match self.end {
+            Some(end) if !ends_inside => lower_bound(leaf, end),
+            _ => leaf.len(),
+        };
         match self.visitor.visit_leaf(leaf, first..last) {
             ControlFlow::Continue(()) => ControlFlow::Continue(()),
             ControlFlow::Break(()) => ControlFlow::Break(WalkStop::Done),
@@ -540,13 +557,13 @@ impl InnerNode {
         let mut children = 0;
         for (at, fence) in fences.iter().enumerate() {
             let next = fences.get(at + 1).or(next);
-            let (live, last_change) = self.counts[at].load();
+            let count = self.counts[at].load();
             match &self.children {
                 Children::InnerNodes(nodes) => {
                     children = nodes.len();
                     assert_eq!(nodes[at].first_fence(), fence);
                     let below = LiveCount::sum(&nodes[at].counts).load();
-                    assert_eq!((live, last_change), below, "a count is the sum of its children");
+                    assert_eq!(count, below, "a count is the sum of its children");
                     leaves += nodes[at].verify(next, depth - 1);
                 }
                 Children::Leaves(all) => {
@@ -554,9 +571,9 @@ impl InnerNode {
                     assert_eq!(depth, 0, "all leaves have the same depth");
                     let leaf = all[at].read();
                     leaf.verify(fence, next);
-                    assert_eq!(live, leaf.count_live_now());
+                    assert_eq!(count.live, leaf.count_live_now());
                     assert!(
-                        last_change >= leaf.last_change(),
+                        count.last_change >= leaf.last_change(),
                         "no key was created or deleted after `last_change`"
                     );
                     leaves += 1;

@@ -19,13 +19,14 @@ const MAX_LOADED_BYTES: usize = 1 << 30;
 /// The size at which a batch of values is full, for work that reads one batch after the other.
 pub const VALUE_BATCH_BYTES: usize = 4 << 20;
 
-/// The maximum number and size of the values that a caller takes from the page cache itself.
+/// The maximum number and total size of the values that one result reads from the page cache on the
+/// caller's thread.
 const MAX_CACHED_READS: usize = 64;
 const MAX_CACHED_BYTES: usize = 256 << 10;
 
 /// The history files of one snapshot. No file is removed while this value exists.
 pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
-    /// Returns the revision up to which the files have all records that the history still has.
+    /// Returns the revision up to which every record of the history is saved in the files.
     fn revision(&self) -> Revision;
 
     /// Returns the [size](Record::size) of the records in the undamaged files, freed ones included.
@@ -80,24 +81,24 @@ pub struct FileDamage {
 
 /// A result that contains keys and values.
 pub trait KeyValues {
-    /// Calls `visit` with each of them, always in the same order.
+    /// Calls `visit` with each [`KeyValue`] of the result, always in the same order.
     fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue));
 
-    /// Returns whether one of them lacks its value.
+    /// Returns whether any key of the result lacks its value.
     fn has_stubs(&mut self) -> bool {
         let mut has_stubs = false;
         self.for_each_kv(&mut |kv| has_stubs |= kv.lacks_value());
         has_stubs
     }
 
-    /// Returns the encoded size that they have with their values.
+    /// Returns an upper bound for the encoded size of all keys, once they have their values.
     fn whole_bytes(&mut self) -> usize {
         let mut bytes = 0;
         self.for_each_kv(&mut |kv| bytes += kv.encoded_bytes());
         bytes
     }
 
-    /// Replaces those that lack their values by the same keys with them.
+    /// Replaces each key that lacks its value by the next item of `whole`.
     fn replace_stubs(&mut self, whole: Vec<KeyValue>) {
         let mut whole = whole.into_iter();
         self.for_each_kv(&mut |kv| {
@@ -116,13 +117,17 @@ impl KeyValues for KeyValue {
 
 impl<T: KeyValues> KeyValues for Option<T> {
     fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
-        self.iter_mut().for_each(|item| item.for_each_kv(visit));
+        if let Some(item) = self {
+            item.for_each_kv(visit);
+        }
     }
 }
 
 impl<T: KeyValues> KeyValues for Vec<T> {
     fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
-        self.iter_mut().for_each(|item| item.for_each_kv(visit));
+        for item in self {
+            item.for_each_kv(visit);
+        }
     }
 }
 
@@ -137,6 +142,15 @@ impl KeyValues for RangePage {
 pub struct MissingValues {
     pub files: Arc<dyn ValueFiles>,
     pub stubs: Vec<KeyValue>,
+}
+
+/// The history files for one result. They are looked up when its first stub is found.
+enum FilesLookup {
+    /// No stub was found so far.
+    NotNeeded,
+    Found(Arc<dyn ValueFiles>),
+    /// The current files may lack values that the read has seen.
+    Unavailable,
 }
 
 impl MvccReader {
@@ -165,7 +179,8 @@ impl MvccReader {
         if !self.may_have_stubs() {
             return Ok(None);
         }
-        let mut files = None;
+
+        let mut lookup = FilesLookup::NotNeeded;
         let mut stubs = Vec::new();
         let mut reads = 0;
         let mut bytes = 0;
@@ -173,26 +188,36 @@ impl MvccReader {
             if !kv.lacks_value() {
                 return;
             }
-            let Some(files) = files.get_or_insert_with(|| self.files_at(oldest)) else { return };
+            if matches!(lookup, FilesLookup::NotNeeded) {
+                lookup = self.files_at(oldest).map_or(FilesLookup::Unavailable, FilesLookup::Found);
+            }
+            let FilesLookup::Found(files) = &lookup else { return };
             reads += 1;
             bytes += kv.value_len();
             let may_read =
                 stubs.is_empty() && reads <= MAX_CACHED_READS && bytes <= MAX_CACHED_BYTES;
-            match may_read.then(|| files.try_read(kv.record())).flatten() {
+            let whole = if may_read { files.try_read(kv.record()) } else { None };
+            match whole {
                 Some(whole) => kv.set_record(whole),
                 None => stubs.push(kv.clone()),
             }
         });
-        match files {
-            Some(None) => Err(Error::compacted(oldest, self.compacted().unwrap_or_default())),
-            Some(Some(files)) if !stubs.is_empty() => Ok(Some(MissingValues { files, stubs })),
-            _ => Ok(None),
+
+        match lookup {
+            FilesLookup::Unavailable => {
+                Err(Error::compacted(oldest, self.compacted().unwrap_or_default()))
+            }
+            FilesLookup::Found(files) if !stubs.is_empty() => {
+                Ok(Some(MissingValues { files, stubs }))
+            }
+            FilesLookup::Found(_) | FilesLookup::NotNeeded => Ok(None),
         }
     }
 
     /// Returns the current files, unless they may lack values that a read at `at` has seen.
     fn files_at(&self, at: Revision) -> Option<Arc<dyn ValueFiles>> {
-        // A snapshot saves every record that is not freed, and GC raises its bound first.
+        // The files of a snapshot lack only the records that GC had freed by then. GC raises its
+        // bound before it frees anything, so check the bound after taking the files.
         let files = self.index.files.read().clone();
         files.filter(|_| self.index.pins.is_available(at))
     }
@@ -204,7 +229,11 @@ impl MvccReader {
     /// Fails with an error that names the keys if some stubs remain.
     pub fn fill(&self, files: &dyn ValueFiles, result: &mut dyn KeyValues) -> Result<()> {
         let mut records: Vec<Record> = Vec::new();
-        result.for_each_kv(&mut |kv| records.extend(kv.lacks_value().then(|| kv.record().clone())));
+        result.for_each_kv(&mut |kv| {
+            if kv.lacks_value() {
+                records.push(kv.record().clone());
+            }
+        });
         records.sort_by_cached_key(Record::position);
         records.dedup_by_key(|record| record.position());
         let bytes: usize = records.iter().map(Record::value_len).sum();
@@ -215,20 +244,25 @@ impl MvccReader {
             );
             return Err(Error::new(ErrorKind::TooLarge, text));
         }
+
         let cause = files.read(&mut records, ReadPattern::Random).err();
+        // A repair may have restored to memory the values that could not be read.
         for stub in records.iter_mut().filter(|record| record.is_stub()) {
             let restored = self.record_at(stub.position());
-            if let Some(whole) = restored.and_then(|it| stub.with_value(it.as_bytes())) {
+            if let Some(whole) = restored.and_then(|record| stub.with_value(record.as_bytes())) {
                 *stub = whole;
             }
         }
-        // A restored value leaves the memory only after newer files have it.
+        // A restored value may have been evicted again, but only after newer files have saved it.
         let newest = self.index.files.read().clone();
-        if let Some(newest) =
-            newest.filter(|it| cause.is_some() && !std::ptr::addr_eq(&**it, files))
+        if let Some(newest) = newest
+            && cause.is_some()
+            && !std::ptr::addr_eq(&*newest, files)
         {
-            drop(newest.read(&mut records, ReadPattern::Random));
+            // If this fails too, `check_whole` reports the remaining stubs with the first error.
+            let _ = newest.read(&mut records, ReadPattern::Random);
         }
+
         result.for_each_kv(&mut |kv| {
             if kv.lacks_value() {
                 let at = records.binary_search_by_key(&kv.position(), Record::position);
@@ -241,7 +275,7 @@ impl MvccReader {
     /// Returns the record at a position, unless it is freed or not written yet.
     pub fn record_at(&self, position: Position) -> Option<Record> {
         let history = self.index.history.read();
-        history.iter_from(position).next().filter(|it| it.position() == position).cloned()
+        history.iter_from(position).next().filter(|record| record.position() == position).cloned()
     }
 }
 

@@ -81,12 +81,16 @@ impl<'a> MvccView<'a> {
         mut visit: impl FnMut(&Record) -> ControlFlow<()>,
     ) -> Result<(), ReadError> {
         if let (Some(key), None) = (range.single(), after) {
-            let _ = self.index.get(key, self.at).iter().try_for_each(visit);
+            if let Some(record) = self.index.get(key, self.at) {
+                // No other key follows, so it does not matter whether `visit` breaks.
+                let _ = visit(&record);
+            }
             return Ok(());
         }
         let span = WalkRange::new(range).after(after);
-        Ok(self.index.walk(&span, self.at, &mut |leaf: &Leaf, slots| {
+        self.index.walk(&span, self.at, &mut |leaf: &Leaf, slots| {
             leaf.live_records(slots, self.at).try_for_each(&mut visit)
-        })?)
+        })?;
+        Ok(())
     }
 }

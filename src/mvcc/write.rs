@@ -1,6 +1,6 @@
 //! Write transactions.
 
-use super::index::WalkRange;
+use super::index::{KeyUpdate, WalkRange};
 use super::record::{Record, RecordFields};
 use super::scan::ReadPoint;
 use super::{DeferredRange, KeyValue, MAX_REVISION, Mvcc, MvccView, Query, RevisionPin};
@@ -53,7 +53,7 @@ impl<'a> WriteTxn<'a> {
     pub fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseId) -> Option<KeyValue> {
         let position = (self.main, self.sub);
         let pages = &mut self.mvcc.pages;
-        let (record, before) = self.mvcc.index.update(key, |before| {
+        let KeyUpdate { record, before } = self.mvcc.index.update(key, |before| {
             // A put on a live key adds a version. Any other put starts a new generation.
             let (create, version) = match before {
                 Some(before) => (before.create_revision(), before.version() + 1),
@@ -85,6 +85,7 @@ impl<'a> WriteTxn<'a> {
                 live.expect("only the writer replaces the tree")
             }
         };
+
         for before in &found {
             let position = (self.main, self.sub);
             let tombstone = Record::tombstone(&mut self.mvcc.pages, before.key(), position);
@@ -119,6 +120,7 @@ impl<'a> WriteTxn<'a> {
     /// Fails if the query requests a revision that cannot be read.
     pub fn defer(&self, query: Query) -> Result<DeferredRange> {
         let at = match self.view().resolve_revision(query.at)? {
+            // The read sees only the changes that this transaction has made so far.
             at if at == self.main => {
                 ReadPoint { revision: Revision::new(at.get() - 1), changes: self.sub }
             }

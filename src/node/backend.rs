@@ -1,4 +1,4 @@
-//! How handles use a running node.
+//! The traits through which handles, such as a `Store`, use a running node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,10 +13,9 @@ use crate::cluster::lifecycle::Core;
 use crate::error::Result;
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchSource;
-use crate::requests::LeaseReleases;
 use crate::requests::{
-    Backend, BackendInfo, ConnectionState, Limits, LocalData, MAX_NAMED_LEASES, Scheduler,
-    Submission, SubmitMode,
+    Backend, BackendInfo, ConnectionState, LeaseReleases, Limits, LocalData, MAX_NAMED_LEASES,
+    Scheduler, Submission, SubmitMode,
 };
 
 /// How long a caller's thread polls for its response after its own sync, before it blocks.
@@ -73,7 +72,7 @@ impl Backend for NodeShared {
     }
 
     fn connection_state(&self) -> ConnectionState {
-        // The flag spares a connected node the driver lock.
+        // Check the flag first, so that a connected node does not take the driver lock.
         if !self.is_connected.load(Ordering::Acquire)
             && let Some((since, reason)) = self.with_core(Core::outage)
         {
@@ -125,7 +124,10 @@ impl Scheduler for NodeShared {
                     }
                     thread::yield_now();
                 }
-                Err(error) => return self.halt(error),
+                Err(error) => {
+                    self.halt(error);
+                    return;
+                }
             }
         }
         // Other threads may have queued writes after the last batch of this thread.
@@ -140,12 +142,14 @@ impl Scheduler for NodeShared {
 impl LocalData for NodeShared {
     fn reader(&self) -> Result<&MvccReader> {
         self.watch_hub.check_not_diverged()?;
-        // After a panic, the state may be inconsistent.
+        // A node that a disk failure has halted stays readable until it closes. After any other
+        // cause, such as a panic, the state may be inconsistent.
         let is_intact = self.halted.get().is_some_and(|cause| cause.is_io());
         if is_intact && !self.is_closing.load(Ordering::Acquire) {
             return Ok(&self.reader);
         }
-        self.check_open().map(|()| &self.reader)
+        self.check_open()?;
+        Ok(&self.reader)
     }
 
     fn response_reader(&self) -> Result<&MvccReader> {
@@ -158,8 +162,8 @@ impl LocalData for NodeShared {
     }
 
     fn is_current_within(&self, age: Duration) -> bool {
-        // Load this before reading the clock: a delay in between makes the state seem older, never
-        // newer.
+        // Load `current_as_of` before reading the clock: a delay in between makes the state seem
+        // older, never newer.
         let as_of = self.current_as_of.load(Ordering::Acquire);
         as_of > 0 && self.clock.now().since(Instant::from_nanos(as_of)) <= age
     }
@@ -169,7 +173,7 @@ impl LocalData for NodeShared {
     }
 
     fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {
-        // Writes wait for the lock, so each turn is short.
+        // Writes wait for the driver lock, so hold it for only a few leases at a time.
         let look_up = |leases| self.with_core(|core| core.machine().leases().clients_of(leases));
         leases.chunks(MAX_NAMED_LEASES).flat_map(look_up).collect()
     }

@@ -1,6 +1,6 @@
 //! Backups: the whole state of a member in one file, from which a new cluster can start.
 //!
-//! Unlike a snapshot in a data directory, it contains the records itself
+//! A snapshot in a data directory refers to history files, but a backup contains the records
 //! (`docs/internals/on-disk.md`).
 
 use std::io::Write;
@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::blocking_call::BlockingCall;
+use crate::base::entry::Section;
 use crate::base::format::FormatRange;
 use crate::base::ids::{ClusterId, Incarnation, Index, Revision};
 use crate::base::vfs::{Disk, Vfs, absolute, parent_dir};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::RecordPages;
-use crate::node::driver::{read_backup, snapshot_head};
+use crate::node::driver::{VerifiedBackup, read_backup, snapshot_head};
 use crate::state_machine::{BackupHead, BackupVersion, StateSnapshot, encode_sections};
 use crate::storage;
 
@@ -139,25 +140,30 @@ impl Backup {
         // The previous release can read this format too.
         let format = FormatRange::SUPPORTED.oldest();
         let (metadata, encoded) = head.encode(format)?;
-        let revision = head.revision;
-        let compacted = head.compacted;
         let header = storage::SnapshotHeader {
             format,
             cluster: ClusterId::default(),
             metadata,
-            revision,
-            compacted,
+            revision: head.revision,
+            compacted: head.compacted,
         };
+
         let mut pages = RecordPages::default();
-        let records = versions.into_iter().map(|version| version?.to_record(&mut pages, revision));
+        let records =
+            versions.into_iter().map(|version| version?.to_record(&mut pages, head.revision));
         let sections = encode_sections(&encoded, records);
         let temp = with_suffix(&path, ".part");
         storage::save(&vfs, &temp, &temp, &header, sections)?;
-        // If the removal fails, the next call for this path removes the file.
-        Self::publish(&vfs, &temp, &path).inspect_err(|_| drop(vfs.remove(&temp)))
+
+        let published = Self::publish(&vfs, &temp, &path);
+        if published.is_err() {
+            // If the removal fails, the next call for this path removes the file.
+            let _ = vfs.remove(&temp);
+        }
+        published
     }
 
-    /// Renames a new file, if it passes the checks that a node applies to it.
+    /// Verifies the file `temp` as a founding node would, and then renames it to `path`.
     fn publish(vfs: &dyn Vfs, temp: &Path, path: &Path) -> Result<Self> {
         let backup = Self::verify(vfs, temp).map_err(|error| match error.kind() {
             ErrorKind::Corrupt => Error::invalid(format!("invalid content of a backup: {error}")),
@@ -169,8 +175,8 @@ impl Backup {
     }
 
     fn verify(vfs: &dyn Vfs, path: &Path) -> Result<Self> {
-        let (head, file, machine) = read_backup(vfs, path)?;
-        Ok(Self::new(&head, machine.mvcc().stats().keys, file.file_bytes, file.hash))
+        let VerifiedBackup { header, file, machine } = read_backup(vfs, path)?;
+        Ok(Self::new(&header, machine.mvcc().stats().keys, file.file_bytes, file.hash))
     }
 
     /// Writes a state snapshot to a file, which gets its name only when it is complete.
@@ -206,7 +212,7 @@ impl Backup {
         mut writer: impl Write,
         head: &storage::SnapshotHeader,
         keys: usize,
-        sections: impl Iterator<Item = Result<crate::base::entry::Section>>,
+        sections: impl Iterator<Item = Result<Section>>,
     ) -> Result<Self> {
         let failed = |error| Error::io("cannot write the backup", error);
         let sink = |bytes: &[u8]| writer.write_all(bytes).map_err(failed);

@@ -63,8 +63,8 @@ fn start<T: Send + 'static>(
     let (end_signal, ended) = oneshot::channel();
     let thread = thread::Builder::new().name("quorate-call".to_owned()).spawn(move || {
         let result = run();
-        // This fails if the future was dropped. After a panic, dropping the sender is the signal.
-        drop(end_signal.send(()));
+        // Sending fails if the future was dropped. After a panic, the dropped sender wakes it.
+        let _ = end_signal.send(());
         result
     });
     let thread = thread.map_err(|error| Error::io("cannot start a thread", error))?;
@@ -94,7 +94,7 @@ impl<T: Send + 'static> Future for BlockingCall<T> {
     }
 }
 
-/// The result is never pinned.
+/// The future never pins its result, so it is `Unpin` for every `T`.
 impl<T> Unpin for BlockingCall<T> {}
 
 impl<T> fmt::Debug for BlockingCall<T> {

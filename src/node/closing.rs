@@ -34,25 +34,27 @@ impl NodeShared {
             return Ok(());
         }
         let (submission, receiver) = Submission::new(Request::Leave, timeout);
-        let submitted = self.submit(submission, SubmitMode::Async);
-        // The request has a deadline of its own, but a transport that blocks can delay it.
+        // The request has its own deadline, but a transport that blocks can delay the response.
         let late = || Error::new(ErrorKind::Timeout, "the member has not left in time");
-        let result = submitted.and_then(|()| {
-            let received = receiver.recv_timeout(timeout.saturating_add(self.slow_disk_timeout));
-            received.unwrap_or_else(|_| Err(late().with_unknown_outcome()))
-        });
+        let result = match self.submit(submission, SubmitMode::Async) {
+            Ok(()) => receiver
+                .recv_timeout(timeout.saturating_add(self.slow_disk_timeout))
+                .unwrap_or_else(|_| Err(late().with_unknown_outcome())),
+            Err(error) => Err(error),
+        };
         match result.and_then(FromResponse::from_response).and_then(changed_member) {
             // A member learns of its own removal only from the reply that halts it.
             Err(error) if error.is_removed() => Ok(()),
-            result => result.map(drop),
+            Err(error) => Err(error),
+            Ok(_) => Ok(()),
         }
     }
 
     /// Completes the pending requests, and gives up the leadership, the sessions and the vote.
     fn drain(&self, timeout: Duration) {
         self.mailbox.start_drain();
-        // The leadership comes first: a leader whose disk hangs can revoke no lease, but the next
-        // leader can.
+        // Transfer the leadership before ending the sessions: a leader whose disk hangs cannot
+        // revoke their leases, but the next leader can.
         if let Some(to) = self.with_core(Core::successor) {
             self.request(Request::Transfer(to), timeout / 4);
         }
@@ -78,24 +80,28 @@ impl NodeShared {
     fn request(&self, request: Request, timeout: Duration) {
         let (submission, receiver) = Submission::new(request, timeout);
         if self.submit(submission, SubmitMode::Async).is_ok() {
-            drop(receiver.recv_timeout(timeout));
+            let _ = receiver.recv_timeout(timeout);
         }
     }
 
     /// Ends all threads, closes the files and drops the transport.
     pub(super) fn shut_down(&self, until: Instant) -> Result<()> {
-        let left = || until.since(self.clock.now());
-        let Some(mut open_threads) = self.threads.try_lock_for(left()) else {
+        let time_left = || until.since(self.clock.now());
+        let Some(mut open_threads) = self.threads.try_lock_for(time_left()) else {
             return Err(Error::new(ErrorKind::Timeout, "another call is still closing the node"));
         };
         let Some(threads) = open_threads.as_mut() else { return Ok(()) };
         let cluster = self.ids.cluster();
         let member = &*self.name;
+
+        // Each step runs even if an earlier step has timed out. The first error is returned.
         self.signal_shutdown();
-        let joined = threads.join(left());
-        let closed = self.log.close(left());
+        let joined = threads.join(time_left());
+        let closed = self.log.close(time_left());
         self.snapshots.history().close_files();
-        joined.and(closed).and(self.drop_transport(left()))?;
+        let dropped = self.drop_transport(time_left());
+        joined.and(closed).and(dropped)?;
+
         *open_threads = None;
         tracing::info!(%cluster, member, "closed the member");
         Ok(())
@@ -107,7 +113,7 @@ impl NodeShared {
         self.is_closing.store(true, Ordering::Release);
         self.log.stop();
         // If the queue is full, the snapshot thread ends after its current job.
-        drop(self.snapshot_jobs.try_send(None));
+        let _ = self.snapshot_jobs.try_send(None);
         self.node_thread.unpark();
     }
 }

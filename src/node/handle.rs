@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::api::{Call, Members, Store, attributes_changed, found, transfer_leader, wait_ready};
 use crate::base::application_code::panic_text;
 use crate::base::ids::NodeId;
+use crate::base::status::Status;
 use crate::base::vfs::absolute;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
@@ -23,7 +24,7 @@ use super::halted::Halted;
 use super::node_ref::NodeRef;
 use super::shared::NodeShared;
 use super::snapshot_pace::SnapshotPace;
-use super::status::{StateHash, Status};
+use super::status::StateHash;
 use super::threads::Threads;
 
 /// How long dropping a node that was not closed may wait for its threads.
@@ -100,8 +101,9 @@ impl Node {
         let mut threads = node.shared.threads.lock();
         let started = threads.as_mut().expect("a new node is not closed").start(&node.shared);
         drop(threads);
-        // If this has failed, dropping the node ends the threads that were started.
-        started.map(|()| node)
+        // After a failure, dropping the node ends the threads that were started.
+        started?;
+        Ok(node)
     }
 
     /// Founds a cluster with this node as its first member. Call it once, on one replica.
@@ -238,7 +240,7 @@ impl Node {
 
     /// Returns the current status of this member. It needs no quorum.
     pub fn status(&self) -> Status {
-        Status::new(&self.shared)
+        self.shared.status()
     }
 
     /// Waits until the node stops, and returns the reason.
@@ -411,7 +413,7 @@ impl Node {
     /// removal to [`remove_after`](Config::remove_after). The replica can return as a new member.
     ///
     /// A node that is not [ready](Self::wait_ready) may still have a former member in the cluster.
-    /// The call does not remove that one.
+    /// The call does not remove the former member.
     ///
     /// ```no_run
     /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
@@ -437,7 +439,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // If this is locked, a call to `close` is running and continues without the node.
+        // If `threads` is locked, a call to `close` is running, and it continues without the node.
         let Some(threads) = self.shared.threads.try_lock() else { return };
         // Do not wait again if a call to `close` has already waited in vain.
         let was_closed = threads.as_ref().is_none_or(Threads::are_joining);
@@ -474,10 +476,11 @@ impl NodeShared {
         Backup::save(self.snapshots.vfs(), path, incarnation, &snapshot, || pace.pause())
     }
 
-    /// Returns the current state for a backup.
+    /// Returns the current state for a backup, unless it is empty, diverged or inconsistent.
     pub(super) fn intact_snapshot(&self) -> Result<StateSnapshot> {
         let snapshot = self.with_core(|core| {
-            self.watch_hub.check_not_diverged().map(|()| StateSnapshot::for_backup(core.machine()))
+            self.watch_hub.check_not_diverged()?;
+            Ok::<_, Error>(StateSnapshot::for_backup(core.machine()))
         })?;
         if snapshot.metadata().index.get() == 0 {
             let text = "this node has no data yet: back up a member that is ready";

@@ -140,7 +140,7 @@ struct RouteTable {
     ids: VecSet<NodeId>,
     /// The index of each address in `listeners`, so that sending an envelope compares no texts.
     addresses: VecMap<String, usize>,
-    /// They are never removed, so their indexes stay valid.
+    /// One listener for each address. Listeners are never removed, so their indexes stay valid.
     listeners: Vec<LocalListener>,
     /// The seeds that lead to several addresses.
     groups: VecMap<String, Vec<String>>,
@@ -167,7 +167,7 @@ struct LocalLink {
     faults: LinkFaults,
     /// The number of envelopes since the faults were set.
     total: u64,
-    /// The number of those that were not dropped.
+    /// The number of envelopes in `total` that were not dropped.
     undropped: u64,
     counts: LinkCounts,
 }
@@ -238,8 +238,12 @@ impl LocalNetwork {
     /// Removes all faults from all links, and ends all outages.
     pub fn heal_all(&self) {
         let mut routes = self.routes.lock();
-        routes.links.values_mut().for_each(|link| link.set_faults(LinkFaults::default()));
-        routes.listeners.iter_mut().for_each(|listener| listener.outage = None);
+        for link in routes.links.values_mut() {
+            link.set_faults(LinkFaults::default());
+        }
+        for listener in &mut routes.listeners {
+            listener.outage = None;
+        }
     }
 
     /// Returns how many envelopes from `from` to `to` were sent and dropped so far.
@@ -307,6 +311,7 @@ impl Transport for LocalEndpoint {
         let own = addresses.own;
         let listener = addresses.peers.iter().find(|(id, _)| *id == to).map(|(_, index)| *index);
         drop(addresses);
+
         let mut routes = self.network.routes.lock();
         let receiver = listener.and_then(|index| routes.listeners[index].inbox.as_ref());
         let fits = |inbox: &Inbox| envelope.len() <= inbox.max_message_bytes();
@@ -319,12 +324,14 @@ impl Transport for LocalEndpoint {
             link.counts.dropped += 1;
             return;
         };
+
         link.undropped += 1;
         let copies = if is_nth(link.undropped, link.faults.duplicate_every) { 2 } else { 1 };
         let delay = link.faults.delay;
         let delayed = DelayedEnvelope { delay, from, to, listener, envelope, copies };
         if delay.is_zero() {
-            return delayed.deliver(routes);
+            delayed.deliver(routes);
+            return;
         }
         drop(routes);
         self.network.deliver_later(delayed);
@@ -342,7 +349,8 @@ impl Transport for LocalEndpoint {
         for address in group.unwrap_or_else(|| vec![address.to_owned()]) {
             let routes = self.network.routes.lock();
             let listener = routes.addresses.get(&address).map(|index| &routes.listeners[*index]);
-            let Some(receiver) = listener.and_then(|it| it.receiver(Outage::Incoming)) else {
+            let Some(receiver) = listener.and_then(|listener| listener.receiver(Outage::Incoming))
+            else {
                 continue;
             };
             let link = routes.links.get(&(sender.id(), receiver.id()));
@@ -351,7 +359,7 @@ impl Transport for LocalEndpoint {
             drop(routes);
             if can_pass {
                 // Ignore errors: the node counts the messages that it rejects.
-                drop(receiver.deliver_from(sender.name(), &own_address, message.clone()));
+                let _ = receiver.deliver_from(sender.name(), &own_address, message.clone());
             }
         }
     }
@@ -383,19 +391,23 @@ impl Drop for LocalEndpoint {
             let freed = listener.inbox.take_if(|inbox| Arc::ptr_eq(&inbox.ids, &own.ids));
             was_reachable |= freed.is_some() && listener.outage < Some(Outage::Incoming);
         }
-        let is_cut = |link| routes.links.get(&link).is_some_and(|it| it.faults.is_cut);
+
+        let is_cut = |link| routes.links.get(&link).is_some_and(|link| link.faults.is_cut);
         let is_linked = |other: &Inbox| {
             let links = [(own.id(), other.id()), (other.id(), own.id())];
             was_reachable && other.cluster() == own.cluster() && !links.into_iter().any(is_cut)
         };
-        let others = routes.listeners.iter().filter_map(|it| it.receiver(Outage::Incoming));
+        let others =
+            routes.listeners.iter().filter_map(|listener| listener.receiver(Outage::Incoming));
         let witnesses: Vec<_> = others.filter(is_linked).collect();
         let now = MonotonicClock::start().system_time(Instant::default());
         if was_reachable {
             routes.ended_at.insert(own.id(), now);
         }
         drop(routes);
-        witnesses.iter().for_each(|inbox| inbox.report_gone(own.id(), now));
+        for inbox in &witnesses {
+            inbox.report_gone(own.id(), now);
+        }
     }
 }
 
@@ -454,13 +466,16 @@ impl DelayedEnvelope {
         link.counts.sent += copies;
         let ended_at = if delay.is_zero() { None } else { routes.ended_at.get(&from).copied() };
         drop(routes);
+
         // Ignore errors: the node counts the envelopes that it rejects.
         for _ in 1..copies {
-            drop(inbox.deliver(from, envelope.clone()));
+            let _ = inbox.deliver(from, envelope.clone());
         }
-        drop(inbox.deliver(from, envelope));
-        // The envelope has voided the report that its sender is gone.
-        ended_at.into_iter().for_each(|at| inbox.report_gone(from, at));
+        let _ = inbox.deliver(from, envelope);
+        // A late envelope makes the receiver believe that the sender runs, so report its end again.
+        if let Some(at) = ended_at {
+            inbox.report_gone(from, at);
+        }
     }
 }
 
@@ -469,14 +484,15 @@ fn start_delay_thread(routes: Arc<Mutex<RouteTable>>) -> Sender<DelayedEnvelope>
     let (queue, arrivals) = mpsc::channel();
     let thread = thread::Builder::new().name("local-delay".to_owned());
     // If the thread cannot be started, the queue is closed, and delayed envelopes are dropped.
-    drop(thread.spawn(move || deliver_delayed(&arrivals, &routes)));
+    let _ = thread.spawn(move || deliver_delayed(&arrivals, &routes));
     queue
 }
 
 /// Delivers each delayed envelope when it is due, until the queue is closed.
 fn deliver_delayed(arrivals: &Receiver<DelayedEnvelope>, routes: &Mutex<RouteTable>) {
     let clock = MonotonicClock::start();
-    // By due time and number, so that envelopes with equal due times keep their order.
+    // The key is the due time and the number of arrival, so that envelopes with equal due times
+    // keep their order.
     let mut waiting: BTreeMap<(Instant, u64), DelayedEnvelope> = BTreeMap::new();
     for number in 0.. {
         let arrival = loop {

@@ -17,7 +17,7 @@ use crate::base::ids::Index;
 use crate::base::sync::channel::{self, Receiver, RecvTimeoutError, Sender};
 use crate::base::sync::{Condvar, Mutex};
 use crate::base::time::Instant;
-use crate::cluster::io::{Input, LogWrite};
+use crate::cluster::io::{DiskInput, Input, LogWrite};
 use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
 use crate::node::driver::LogStorage;
@@ -46,14 +46,27 @@ pub(super) struct LogQueue {
     closed: Receiver<()>,
 }
 
-/// The log, which keeps the data directory locked, and the sender for [`LogQueue::closed`].
-type OpenLog = Box<(LogStorage, Sender<()>)>;
+/// The log while it is open. Dropping this value closes the log.
+struct OpenLog {
+    /// Keeps the data directory locked.
+    storage: LogStorage,
+    /// The sender for [`LogQueue::closed`]. It is the last field, so it is dropped after the log.
+    _open_signal: Sender<()>,
+}
+
+/// When to look for room on a full disk again.
+#[derive(Clone, Copy, Default)]
+struct RoomCheck {
+    at: Instant,
+    /// The pause before `at`. It doubles with each check, up to [`MAX_ROOM_PAUSE`].
+    pause: Duration,
+}
 
 /// Log segments to release, as soon as no write waits.
 #[derive(Clone, Copy, Debug)]
 struct PendingRelease {
     upto: Index,
-    /// The number of batches that were written first.
+    /// The number of batches that were written while this release has waited.
     batches: u32,
 }
 
@@ -65,19 +78,19 @@ struct LogQueueState {
     queue: Vec<LogWrite>,
     release: Option<PendingRelease>,
     /// `None` while a thread uses the log, and once it is closed.
-    log: Option<OpenLog>,
+    log: Option<Box<OpenLog>>,
     /// When a thread began to use the log, or `None` if the log is idle or closed.
     busy_since: Option<Instant>,
     /// The room on the disk after the last use of the log.
     room: LogRoom,
     /// Since when the queued writes have waited for room on the disk.
     blocked_since: Option<Instant>,
-    /// When to look for room on the disk again, and the pause until then.
-    next_check: (Instant, Duration),
+    next_check: RoomCheck,
     /// Whether the log thread must look for room on the disk now.
     must_check: bool,
     /// The time that the last batch took to write and sync.
     last_batch_duration: Duration,
+    /// Whether the log thread must end.
     is_stopped: bool,
     /// Whether the thread that uses the log must close it afterwards.
     is_closing: bool,
@@ -89,19 +102,19 @@ struct LogQueueState {
 }
 
 impl LogQueue {
-    /// Creates the queue. The log thread first releases the segments with entries only up to
-    /// `release`.
+    /// Creates the queue. If `release` is set, the log thread first releases the segments that
+    /// have no entry after that index.
     pub(super) fn new(storage: LogStorage, release: Option<Index>) -> Self {
         let (open_signal, closed) = channel::bounded(0);
         let state = LogQueueState {
             queue: Vec::new(),
             release: release.map(|upto| PendingRelease { upto, batches: 0 }),
             stats: storage.stats(),
-            log: Some(Box::new((storage, open_signal))),
+            log: Some(Box::new(OpenLog { storage, _open_signal: open_signal })),
             busy_since: None,
             room: LogRoom::Enough,
             blocked_since: None,
-            next_check: (Instant::default(), Duration::ZERO),
+            next_check: RoomCheck::default(),
             must_check: false,
             last_batch_duration: Duration::ZERO,
             is_stopped: false,
@@ -117,6 +130,7 @@ impl LogQueue {
         self.state.lock().queue.push(persist);
     }
 
+    /// Lets the log thread release the segments that have no entry after `upto`.
     pub(super) fn release(&self, upto: Index) {
         let mut state = self.state.lock();
         let batches = state.release.map_or(0, |pending| pending.batches);
@@ -158,18 +172,19 @@ impl LogQueue {
     /// Lets the log thread look for room on a full disk, if it is time for that.
     pub(super) fn check_room(&self, now: Instant) {
         let mut state = self.state.lock();
-        let (at, pause) = state.next_check;
+        let RoomCheck { at, pause } = state.next_check;
         let is_full = state.room != LogRoom::Enough || state.blocked_since.is_some();
         if !is_full || now < at || state.busy_since.is_some() {
             return;
         }
         let pause = (pause * 2).clamp(MIN_ROOM_PAUSE, MAX_ROOM_PAUSE);
-        state.next_check = (now.after(pause), pause);
+        state.next_check = RoomCheck { at: now.after(pause), pause };
         state.must_check = true;
         drop(state);
         self.changed.notify_one();
     }
 
+    /// Signals the log thread to end.
     pub(super) fn stop(&self) {
         self.state.lock().is_stopped = true;
         self.changed.notify_all();
@@ -199,8 +214,12 @@ impl LogQueue {
         }
         let log = state.log.take();
         drop(state);
-        let written = log.zip(hard_state).map(|(mut log, state)| log.0.write_hard_state(&state));
-        if let Some(Err(error)) = written {
+
+        let Some(mut log) = log else { return };
+        let Some(hard_state) = hard_state else { return };
+        let written = log.storage.write_hard_state(&hard_state);
+        drop(log);
+        if let Err(error) = written {
             // No data is lost. However, the commit index in the log may be older, so after the next
             // open this member may show an older state until there is a leader.
             let cluster = shared.ids.cluster();
@@ -243,8 +262,9 @@ impl LogQueue {
         let Some(mut log) = state.take_log(shared.clock.now()) else { return Ok(()) };
         let release = state.release.take().map(|pending| pending.upto);
         drop(state);
-        let room = run_contained(|| log.0.housekeep(release));
-        self.return_log(shared, log, room, |_, _| ()).map(drop)
+        let room = run_contained(|| log.storage.housekeep(release));
+        self.return_log(shared, log, room, |_, _| ())?;
+        Ok(())
     }
 
     /// Writes a batch, unless nothing is queued, the disk is full, or another thread uses the log.
@@ -263,7 +283,8 @@ impl LogQueue {
         }
         let batch = std::mem::take(&mut state.queue);
         drop(state);
-        let room = run_contained(|| log.0.write(&batch));
+
+        let room = run_contained(|| log.storage.write(&batch));
         let duration = shared.clock.now().since(started);
         let ticket = batch.last().expect("`can_write` requires a queued write").ticket;
         let room = self.return_log(shared, log, room, |state, room| {
@@ -279,43 +300,47 @@ impl LogQueue {
         if room == LogRoom::None {
             return Ok(false);
         }
-        shared.mailbox.push_report(Input::Persisted(ticket));
+        shared.mailbox.push_report(Input::Disk(DiskInput::Persisted(ticket)));
         Ok(true)
     }
 
-    /// Ends this thread's use of the log, and records its result.
+    /// Ends this thread's use of the log, and records `result`.
     ///
+    /// After a success, `update` runs under the lock of the queue.
     /// After a failure, or if the node closes, this closes the log, so nothing more is written.
     fn return_log(
         &self,
         shared: &NodeShared,
-        mut log: OpenLog,
+        mut log: Box<OpenLog>,
         result: Result<LogRoom>,
         update: impl FnOnce(&mut LogQueueState, LogRoom),
     ) -> Result<LogRoom> {
         let mut state = self.state.lock();
         assert!(state.busy_since.is_some() && state.log.is_none(), "this thread has the log");
         state.busy_since = None;
-        let mut is_newly_full = None;
+        // Whether the disk is now full, if that has changed.
+        let mut full_change = None;
         if let Ok(room) = result {
-            state.stats = log.0.stats();
+            state.stats = log.storage.stats();
             update(&mut state, room);
-            is_newly_full = state.set_room(room);
+            full_change = state.set_room(room);
             // Push the report before unlocking. Otherwise another thread could use the log and push
             // a newer report first.
-            let report = is_newly_full.map(Input::DiskFull);
-            log.0
-                .take_space_report()
-                .into_iter()
-                .chain(report)
-                .for_each(|report| shared.mailbox.push_report(report));
+            if let Some(report) = log.storage.take_space_report() {
+                shared.mailbox.push_report(report);
+            }
+            if let Some(is_full) = full_change {
+                shared.mailbox.push_report(Input::Disk(DiskInput::Full(is_full)));
+            }
         }
+
         let is_closed = state.is_closing || result.is_err();
         let closed = if is_closed { Some(log) } else { state.log.replace(log) };
         let has_waiter = state.is_stopped || state.release.is_some();
         drop(state);
         drop(closed);
-        if is_newly_full.is_some() {
+
+        if full_change.is_some() {
             shared.node_thread.unpark();
         }
         if has_waiter {
@@ -333,7 +358,7 @@ fn run_contained(use_log: impl FnOnce() -> Result<LogRoom>) -> Result<LogRoom> {
 
 impl LogQueueState {
     /// Takes the log for the calling thread, unless another thread uses it or it is closed.
-    fn take_log(&mut self, now: Instant) -> Option<OpenLog> {
+    fn take_log(&mut self, now: Instant) -> Option<Box<OpenLog>> {
         let log = self.log.take()?;
         assert!(self.busy_since.is_none(), "one thread uses the log at a time");
         self.busy_since = Some(now);
@@ -366,7 +391,7 @@ impl LogQueueState {
         }
         let was_full = std::mem::replace(&mut self.room, room) != LogRoom::Enough;
         if !is_full {
-            self.next_check = (Instant::default(), Duration::ZERO);
+            self.next_check = RoomCheck::default();
         }
         (is_full != was_full).then_some(is_full)
     }
@@ -375,19 +400,9 @@ impl LogQueueState {
 /// Runs the log thread. At the end, the log records what this member has applied.
 pub(super) fn run_log_thread(shared: &NodeShared) {
     while shared.log.wait_for_work() && !shared.has_ended() {
-        let result = shared.log.write_batch(shared).and_then(|_| {
-            if shared.log.should_write_next_batch(shared.mailbox.pending()) {
-                // Start the next batch at once, and leave the results of the last one to the node
-                // thread.
-                shared.node_thread.unpark();
-                return Ok(());
-            }
-            // Without load, this thread processes the results, which saves waking another one.
-            shared.run_event_loop();
-            shared.log.housekeep(shared)
-        });
-        if let Err(error) = result {
-            return shared.halt(error);
+        if let Err(error) = write_and_process(shared) {
+            shared.halt(error);
+            return;
         }
     }
     if shared.halted.get().is_some() {
@@ -395,4 +410,17 @@ pub(super) fn run_log_thread(shared: &NodeShared) {
     }
     // The node has shut down, so it applies nothing more.
     shared.log.finish(shared);
+}
+
+/// Writes one batch on the log thread, and decides which thread processes its report.
+fn write_and_process(shared: &NodeShared) -> Result<()> {
+    shared.log.write_batch(shared)?;
+    if shared.log.should_write_next_batch(shared.mailbox.pending()) {
+        // Start the next batch at once, and leave the report to the node thread.
+        shared.node_thread.unpark();
+        return Ok(());
+    }
+    // Without load, the log thread processes the report, which saves waking another thread.
+    shared.run_event_loop();
+    shared.log.housekeep(shared)
 }

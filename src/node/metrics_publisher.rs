@@ -13,8 +13,8 @@ use std::time::Duration;
 use metrics::{Key, Label, Metadata, Recorder};
 
 use super::shared::NodeShared;
-use super::status::{Role, Status};
 use crate::base::ids::ClusterId;
+use crate::base::status::{Role, Status};
 use crate::base::time::Instant;
 use crate::requests::duration_histogram::DurationHistogram;
 
@@ -35,94 +35,101 @@ type CounterDefinition =
     (&'static str, Option<&'static str>, &'static str, fn(&MetricsInput) -> u64);
 
 const GAUGES: &[GaugeDefinition] = &[
-    (UP, "1 while the node runs, 0 after it was closed or has halted", |it| it.is_running.into()),
-    (IS_LEADER, "1 if this member is the leader", |it| {
-        (it.is_running && it.status.raft.role == Role::Leader).into()
+    (UP, "1 while the node runs, 0 after it was closed or has halted", |input| {
+        input.is_running.into()
     }),
-    (HAS_LEADER, "1 if this member knows a leader", |it| {
-        (it.is_running && it.status.raft.leader.is_some()).into()
+    (IS_LEADER, "1 if this member is the leader", |input| {
+        (input.is_running && input.status.raft.role == Role::Leader).into()
     }),
-    ("quorate_divergence_alarm", "1 if the state of this member is wrong or in doubt", |it| {
-        it.status.checks.divergence_alarm.into()
+    (HAS_LEADER, "1 if this member knows a leader", |input| {
+        (input.is_running && input.status.raft.leader.is_some()).into()
     }),
-    ("quorate_checked_index", "last log index at which all voters had this state", |it| {
-        it.status.checks.checked_index.get()
+    ("quorate_divergence_alarm", "1 if the state of this member is wrong or in doubt", |input| {
+        input.status.checks.divergence_alarm.into()
     }),
-    ("quorate_format", "format of the cluster", |it| it.status.format.get().into()),
-    ("quorate_term", "current Raft term", |it| it.status.raft.term.get()),
-    ("quorate_commit_index", "last log index that is known to be committed", |it| {
-        it.status.raft.commit.get()
+    ("quorate_checked_index", "last log index at which all voters had this state", |input| {
+        input.status.checks.checked_index.get()
     }),
-    ("quorate_applied_index", "last log index that this member has applied", |it| {
-        it.status.raft.applied.get()
+    ("quorate_format", "format of the cluster", |input| input.status.format.get().into()),
+    ("quorate_term", "current Raft term", |input| input.status.raft.term.get()),
+    ("quorate_commit_index", "last log index that is known to be committed", |input| {
+        input.status.raft.commit.get()
     }),
-    ("quorate_revision", "revision of the store on this member", |it| {
-        it.status.store.revision.get()
+    ("quorate_applied_index", "last log index that this member has applied", |input| {
+        input.status.raft.applied.get()
     }),
-    ("quorate_pending_writes", "writes through this member without a known outcome", |it| {
-        it.status.traffic.pending_writes
+    ("quorate_revision", "revision of the store on this member", |input| {
+        input.status.store.revision.get()
     }),
-    ("quorate_keys", "live keys", |it| it.status.store.keys),
-    ("quorate_live_bytes", "size of the live keys and values", |it| it.status.store.live_bytes),
-    ("quorate_history_bytes", "size of all overwritten and deleted versions", |it| {
-        it.status.store.data_bytes.saturating_sub(it.status.store.live_bytes)
+    ("quorate_pending_writes", "writes through this member without a known outcome", |input| {
+        input.status.traffic.pending_writes
     }),
-    ("quorate_quota_bytes", "limit of the live data", |it| it.status.store.quota_bytes),
-    ("quorate_leases", "leases in the cluster", |it| it.status.store.leases),
-    ("quorate_watchers", "watchers of this node", |it| it.status.store.watchers),
-    ("quorate_log_bytes", "size of the log on disk", |it| it.status.disk.log_bytes),
+    ("quorate_keys", "live keys", |input| input.status.store.keys),
+    ("quorate_live_bytes", "size of the live keys and values", |input| {
+        input.status.store.live_bytes
+    }),
+    ("quorate_history_bytes", "size of all overwritten and deleted versions", |input| {
+        input.status.store.data_bytes.saturating_sub(input.status.store.live_bytes)
+    }),
+    ("quorate_quota_bytes", "limit of the live data", |input| input.status.store.quota_bytes),
+    ("quorate_leases", "leases in the cluster", |input| input.status.store.leases),
+    ("quorate_watchers", "watchers of this node", |input| input.status.store.watchers),
+    ("quorate_log_bytes", "size of the log on disk", |input| input.status.disk.log_bytes),
     (
         "quorate_snapshot_bytes",
         "size of the newest snapshot file, without its history files",
-        |it| it.status.disk.snapshot_bytes,
+        |input| input.status.disk.snapshot_bytes,
     ),
-    ("quorate_history_file_bytes", "size of the history files of the newest snapshot", |it| {
-        it.status.disk.history_file_bytes
+    ("quorate_history_file_bytes", "size of the history files of the newest snapshot", |input| {
+        input.status.disk.history_file_bytes
     }),
-    ("quorate_value_bytes", "size of the values in memory that can be evicted", |it| {
-        it.status.store.value_bytes
+    ("quorate_value_bytes", "size of the values in memory that can be evicted", |input| {
+        input.status.store.value_bytes
     }),
-    ("quorate_snapshot_index", "last log index in the newest snapshot", |it| {
-        it.status.disk.snapshot_index.get()
+    ("quorate_snapshot_index", "last log index in the newest snapshot", |input| {
+        input.status.disk.snapshot_index.get()
     }),
 ];
 
 const COUNTERS: &[CounterDefinition] = &[
-    ("quorate_leader_changes_total", None, "leaders that this member has seen", |it| {
-        it.status.raft.leader_changes
+    ("quorate_leader_changes_total", None, "leaders that this member has seen", |input| {
+        input.status.raft.leader_changes
     }),
     (
         "quorate_failed_writes_total",
         None,
         "pending writes that failed, usually by a timeout",
-        |it| it.status.traffic.failed_writes,
+        |input| input.status.traffic.failed_writes,
     ),
-    ("quorate_damages_total", None, "damages found in snapshot and history files", |it| {
-        it.status.disk.damages
+    ("quorate_damages_total", None, "damages found in snapshot and history files", |input| {
+        input.status.disk.damages
     }),
     (
         "quorate_restored_values_total",
         None,
         "damaged values that other members have supplied",
-        |it| it.status.disk.restored_values,
+        |input| input.status.disk.restored_values,
     ),
-    ("quorate_healings_total", None, "times that this node has replaced its member", |it| {
-        it.status.healings
+    ("quorate_healings_total", None, "times that this node has replaced its member", |input| {
+        input.status.healings
     }),
-    ("quorate_incomplete_checks_total", None, "state checks without the hash of a voter", |it| {
-        it.status.checks.incomplete
-    }),
-    (DROPPED, Some("invalid"), "damaged, invalid, or for another member", |it| {
-        it.status.traffic.dropped_envelopes
+    (
+        "quorate_incomplete_checks_total",
+        None,
+        "state checks without the hash of a voter",
+        |input| input.status.checks.incomplete,
+    ),
+    (DROPPED, Some("invalid"), "damaged, invalid, or for another member", |input| {
+        input.status.traffic.dropped_envelopes
     }),
     (
         DROPPED,
         Some("identity"),
         "the sender is not a member, or one of the two has lost its disk",
-        |it| it.status.traffic.dropped_identities,
+        |input| input.status.traffic.dropped_identities,
     ),
-    (DROPPED, Some("overload"), "too many envelopes were waiting", |it| {
-        it.status.traffic.dropped_overload
+    (DROPPED, Some("overload"), "too many envelopes were waiting", |input| {
+        input.status.traffic.dropped_overload
     }),
 ];
 
@@ -174,7 +181,8 @@ impl<'a> MetricsPublisher<'a> {
         let shared = self.shared;
         let write_durations = shared.driver.lock().core.take_write_durations();
         let histograms = [write_durations, shared.log.take_sync_durations()];
-        let input = MetricsInput { status: Status::new(shared), is_running: !shared.has_ended() };
+        let input = MetricsInput { status: shared.status(), is_running: !shared.has_ended() };
+
         let publish = || {
             metrics::with_recorder(|recorder| {
                 self.follow_cluster(recorder, &input.status);
@@ -190,7 +198,9 @@ impl<'a> MetricsPublisher<'a> {
         }
     }
 
-    /// Ends the metrics with the former cluster, if the node has founded or joined one.
+    /// Switches the labels to the current cluster, if the node has founded or joined one.
+    ///
+    /// The gauges with the former labels would otherwise show a running node forever.
     fn follow_cluster(&mut self, recorder: &dyn Recorder, status: &Status) {
         let current = labels(status.cluster, &status.name);
         if self.labels != current {
@@ -215,6 +225,7 @@ impl<'a> MetricsPublisher<'a> {
             let key = Key::from_parts(*name, self.labels.clone());
             recorder.register_gauge(&key, &METADATA).set(to_f64(value(input)));
         }
+
         for ((name, reason, description, value), published) in
             COUNTERS.iter().zip(&mut self.published)
         {
@@ -229,6 +240,7 @@ impl<'a> MetricsPublisher<'a> {
                 .increment(increase);
             *published = value;
         }
+
         for ((name, description), histogram) in HISTOGRAMS.iter().zip(histograms) {
             recorder.describe_histogram((*name).into(), None, (*description).into());
             let key = Key::from_parts(*name, self.labels.clone());

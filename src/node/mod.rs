@@ -40,6 +40,4 @@ pub use self::halted::Halted;
 pub use self::handle::Node;
 pub use self::local_network::{LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Outage};
 pub(crate) use self::node_ref::NodeRef;
-pub use self::status::{
-    CheckStatus, DiskStatus, RaftStatus, Role, StateHash, Status, StoreStatus, TrafficStatus,
-};
+pub use self::status::StateHash;

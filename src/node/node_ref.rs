@@ -1,4 +1,4 @@
-//! What the module `admin` needs of a node, without owning it.
+//! A reference through which the module `admin` uses a node without owning it.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -10,18 +10,20 @@ use super::backup::Backup;
 use super::handle::Node;
 use super::shared::NodeShared;
 use super::snapshot_pace::SnapshotPace;
-use super::status::Status;
 use crate::api::Store;
 use crate::base::ids::LeaseId;
+use crate::base::status::Status;
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
+use crate::base::time::Instant;
 use crate::base::vfs::{OpenMode, Vfs, VfsFile};
 use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Backend, LocalData};
+use crate::requests::{Backend, LocalData, StageTimes};
 use crate::storage::UPLOAD_FILE;
 
-/// An upload needs this many times its size: for itself, and for the files of the new member.
+/// The free space that an upload needs, as a multiple of its size. The space holds the uploaded
+/// file and the files of the new member.
 const UPLOAD_SPACE_FACTOR: u64 = 3;
 
 /// A reference to a node. Dropping it does not close the node.
@@ -42,7 +44,7 @@ impl NodeRef {
     }
 
     pub(crate) fn status(&self) -> Status {
-        Status::new(&self.0)
+        self.0.status()
     }
 
     /// Calls `read` under the driver lock, unless the state may be inconsistent after a panic.
@@ -66,14 +68,13 @@ impl NodeRef {
 
     /// Returns for how long this node has had neither a leader nor the confirmation of a quorum.
     pub(crate) fn unconfirmed_for(&self) -> Duration {
-        let confirmed_at =
-            crate::base::time::Instant::from_nanos(self.0.current_as_of.load(Ordering::Acquire));
+        let confirmed_at = Instant::from_nanos(self.0.current_as_of.load(Ordering::Acquire));
         let outage = self.0.with_core(Core::outage).map(|(since, _)| since);
         self.0.clock.now().since(confirmed_at.max(outage.unwrap_or_default()))
     }
 
     /// Returns the age of the last slow call, and what it has waited for.
-    pub(crate) fn last_slow_call(&self) -> Option<(Duration, crate::requests::StageTimes)> {
+    pub(crate) fn last_slow_call(&self) -> Option<(Duration, StageTimes)> {
         let (at, stages) = self.0.driver.lock().last_slow_call()?;
         Some((self.0.clock.now().since(at), stages))
     }
@@ -92,6 +93,7 @@ impl NodeRef {
                         status before a retry";
             return Err(Error::new(ErrorKind::Overloaded, text));
         };
+
         let vfs = self.0.snapshots.vfs();
         let dir = &self.0.data_dir;
         let needed = bytes.saturating_mul(UPLOAD_SPACE_FACTOR);
@@ -99,8 +101,9 @@ impl NodeRef {
             let text = format!("the backup needs {needed} bytes on this node, but {free} are free");
             return Err(Error::new(ErrorKind::NoSpace, text));
         }
+
         let path = dir.join(UPLOAD_FILE);
-        let file = vfs.open(&path, OpenMode::Create).map_err(|error| failed(&path, error))?;
+        let file = vfs.open(&path, OpenMode::Create).map_err(|error| upload_error(&path, error))?;
         Ok(BackupUpload { vfs, path, file, written: 0, bytes, _lock: lock })
     }
 }
@@ -111,6 +114,7 @@ pub(crate) struct BackupUpload<'a> {
     path: PathBuf,
     file: Box<dyn VfsFile>,
     written: u64,
+    /// The size that the administrator has announced.
     bytes: u64,
     _lock: MutexGuard<'a, ()>,
 }
@@ -129,7 +133,7 @@ impl BackupUpload<'_> {
             let text = format!("the upload does not have the announced {} bytes", self.bytes);
             return Err(Error::invalid(text));
         }
-        self.file.write_at(self.written, data).map_err(|error| failed(&self.path, error))?;
+        self.file.write_at(self.written, data).map_err(|error| upload_error(&self.path, error))?;
         self.written += data.len() as u64;
         Ok(())
     }
@@ -137,11 +141,11 @@ impl BackupUpload<'_> {
 
 impl Drop for BackupUpload<'_> {
     fn drop(&mut self) {
-        // The next open removes a file that remains.
-        drop(self.vfs.remove(&self.path));
+        // If the removal fails, the next open of the member removes the file.
+        let _ = self.vfs.remove(&self.path);
     }
 }
 
-fn failed(path: &Path, error: std::io::Error) -> Error {
+fn upload_error(path: &Path, error: std::io::Error) -> Error {
     Error::io(format!("cannot write the upload to {}", path.display()), error)
 }

@@ -7,7 +7,7 @@ use crate::base::format::Format;
 use crate::base::ids::{Incarnation, NodeId};
 use crate::base::sync::atomic::Ordering;
 use crate::cluster::envelope::{Envelope, EnvelopeAddress};
-use crate::cluster::io::Input;
+use crate::cluster::io::{Input, ReplicaInput};
 use crate::cluster::members::{Contact, MemberInput, SearchInput, SearchMessage};
 use crate::error::Result;
 use crate::transport::EnvelopeReceiver;
@@ -16,8 +16,12 @@ use crate::transport::EnvelopeReceiver;
 const MAX_REASON_CHARS: usize = 2_000;
 
 impl NodeShared {
-    fn count_rejection(&self) {
-        self.rejected_envelopes.fetch_add(1, Ordering::Relaxed);
+    /// Counts an envelope or a message that could not be opened, and returns `opened`.
+    fn count_if_rejected<T>(&self, opened: Result<T>) -> Result<T> {
+        if opened.is_err() {
+            self.rejected_envelopes.fetch_add(1, Ordering::Relaxed);
+        }
+        opened
     }
 
     fn push_search_input(&self, input: SearchInput) {
@@ -41,19 +45,22 @@ impl EnvelopeReceiver for NodeShared {
             max_message_bytes: self.max_message_bytes,
         };
         let size = bytes.len();
-        let envelope = Envelope::open(&own, from, bytes).inspect_err(|_| self.count_rejection())?;
+        let envelope = self.count_if_rejected(Envelope::open(&own, from, bytes))?;
         self.mailbox.push_envelope(envelope, size);
         self.run_event_loop();
         Ok(())
     }
 
     fn report_unreachable(&self, peer: NodeId) {
-        self.mailbox.push_hint(Input::Unreachable(peer));
+        self.mailbox.push_hint(Input::Replica(ReplicaInput::Unreachable(peer)));
         self.run_event_loop();
     }
 
     fn report_gone(&self, member: NodeId, ended_at: std::time::Instant) {
-        self.mailbox.push_hint(Input::Gone { member, ended_at: self.clock.local_time(ended_at) });
+        self.mailbox.push_hint(Input::Replica(ReplicaInput::Gone {
+            member,
+            ended_at: self.clock.local_time(ended_at),
+        }));
         self.run_event_loop();
     }
 
@@ -62,8 +69,7 @@ impl EnvelopeReceiver for NodeShared {
             return Err(self.shutdown_error());
         }
         let from = Contact { name: name.to_owned(), address: address.to_owned() };
-        let message =
-            SearchMessage::open(&from, &message).inspect_err(|_| self.count_rejection())?;
+        let message = self.count_if_rejected(SearchMessage::open(&from, &message))?;
         self.push_search_input(SearchInput::Message(from, Box::new(message)));
         Ok(())
     }

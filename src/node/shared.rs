@@ -1,4 +1,13 @@
 //! The state that a node's threads and its callers' threads share, and the event loop.
+//!
+//! No thread owns the replica. A thread puts its input into the mailbox, and then *tries* to take
+//! the event-loop lock. The thread that gets the lock processes the whole mailbox as one batch, and
+//! the other threads leave (*flat combining*). A thread that owned the replica would be simpler,
+//! but its wake-up would add about 30 µs to a single durable write of 137 µs. Spinning instead
+//! would take a core from the application, and a blocking lock would form no batches.
+//!
+//! Under load, an iteration takes milliseconds, so callers leave it to the node thread. That gives
+//! about a tenth more puts, and does not hold up the tasks of the application.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -10,6 +19,7 @@ use bytes::Bytes;
 use crate::base::application_code::{
     contain_panic, contain_panics, log_event, panic_text, start_event_delay, stop_event_delay,
 };
+use crate::base::clock::MonotonicClock;
 use crate::base::deferred_tasks::DeferredTasks;
 use crate::base::ids::NodeId;
 use crate::base::random::random_number;
@@ -26,8 +36,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::{NotifyBudget, WatchHub};
 use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker_error};
-use crate::requests::LeaseReleases;
-use crate::requests::Limits;
+use crate::requests::{LeaseReleases, Limits};
 use crate::state_machine::{AttributesVersion, MachineLimits};
 use crate::storage::SnapshotStore;
 use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, SharedIds, Transport};
@@ -35,7 +44,6 @@ use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, SharedIds, Transport
 use super::log_queue::LogQueue;
 use super::threads::{ThreadParts, Threads, read_ahead};
 use super::value_readers::ValueReadQueue;
-use crate::base::clock::MonotonicClock;
 
 /// The maximum number of event-loop iterations in one call. The node thread runs the rest.
 const MAX_ITERATIONS: usize = 16;
@@ -62,7 +70,8 @@ enum LogWriter {
 
 /// The shared state of a node.
 pub(super) struct NodeShared {
-    /// They change when the node founds or joins a cluster, and when it heals.
+    /// The ids of the cluster and the member. They change when the node founds or joins a cluster,
+    /// and when it heals.
     pub(super) ids: Arc<SharedIds>,
     pub(super) max_message_bytes: usize,
     /// The name from the configuration.
@@ -74,7 +83,7 @@ pub(super) struct NodeShared {
     pub(super) slow_disk_timeout: Duration,
     pub(super) mailbox: Mailbox,
     /// Held by the thread that runs the event loop, also while it calls the transport. Only the
-    /// node thread waits for this lock, and the calls that open or close the node.
+    /// node thread and the calls that open or close the node wait for this lock.
     event_loop: Mutex<Outbox>,
     /// Held for one iteration or less, and never while application code runs.
     pub(super) driver: Mutex<Driver>,
@@ -121,6 +130,14 @@ pub(super) struct NodeShared {
     pub(super) threads: Mutex<Option<Threads>>,
 }
 
+/// A halt that [`NodeShared::begin_halt`] has begun, and [`NodeShared::finish_halt`] must complete.
+#[derive(Clone, Copy)]
+#[must_use]
+pub(super) struct PendingHalt {
+    /// Whether the node had not halted before. Only the first cause is logged.
+    is_first_cause: bool,
+}
+
 /// The transport, and the calls to it that an iteration has requested.
 ///
 /// The transport is application code. It is called after the iteration, without the driver lock.
@@ -131,7 +148,7 @@ struct Outbox {
     /// The new list of the other members, if it has changed.
     peers: Option<Vec<Peer>>,
     envelopes: Vec<(NodeId, Lane, Bytes)>,
-    /// The messages of the search, with their addresses.
+    /// The messages with which the node searches for its cluster, each with its destination.
     messages: Vec<(String, Bytes)>,
 }
 
@@ -164,6 +181,7 @@ impl NodeShared {
             wal_dir: config.wal_dir.as_deref().map(absolute).transpose()?,
             ..config
         };
+
         let clock = MonotonicClock::start();
         let open = || {
             driver::open(
@@ -176,12 +194,13 @@ impl NodeShared {
         };
         let opened = catch_unwind(AssertUnwindSafe(open))
             .unwrap_or_else(|panic| Err(panic_error("opening the member", &*panic)))?;
+
         let (snapshot_jobs, jobs) = channel::bounded(MAX_SNAPSHOT_JOBS);
         let parker = Parker::new();
         let node_thread = parker.unparker().clone();
         let parts = ThreadParts { parker, worker: opened.worker, jobs };
         let core = &opened.driver.core;
-        let node = Arc::new(Self {
+        let shared = Arc::new(Self {
             ids: Arc::default(),
             max_message_bytes: config.max_message_bytes,
             name: config.name,
@@ -225,26 +244,33 @@ impl NodeShared {
             longest_gc_step: AtomicU64::new(0),
             threads: Mutex::new(Some(Threads::new(opened.lock, parts))),
         });
-        node.ids.set(opened.address.cluster, opened.address.node);
-        node.start_transport()?;
-        Ok(node)
+        shared.ids.set(opened.address.cluster, opened.address.node);
+        shared.start_transport()?;
+        Ok(shared)
     }
 
     /// Passes the inbox of this node to the transport.
     ///
-    /// Envelopes that arrive meanwhile wait until this returns, so `start` is the first call.
+    /// This holds the event-loop lock, so envelopes that arrive meanwhile stay in the mailbox, and
+    /// `start` is the first call that the transport receives.
     fn start_transport(self: &Arc<Self>) -> Result<()> {
         let outbox = self.event_loop.lock();
-        let start = || outbox.transport.iter().for_each(|transport| transport.start(self.inbox()));
+        let start = || {
+            if let Some(transport) = &outbox.transport {
+                transport.start(self.inbox());
+            }
+        };
         catch_unwind(AssertUnwindSafe(start))
             .map_err(|panic| panic_error("the start of the transport", &*panic))
     }
 
     pub(super) fn inbox(self: &Arc<Self>) -> Inbox {
-        let receiver = Arc::downgrade(self) as Weak<dyn EnvelopeReceiver>;
-        let ids = Arc::clone(&self.ids);
-        let max_message_bytes = self.max_message_bytes;
-        Inbox { ids, name: self.name.as_str().into(), max_message_bytes, receiver }
+        Inbox {
+            ids: Arc::clone(&self.ids),
+            name: self.name.as_str().into(),
+            max_message_bytes: self.max_message_bytes,
+            receiver: Arc::downgrade(self) as Weak<dyn EnvelopeReceiver>,
+        }
     }
 
     /// Drops the transport of a closed node, unless a call to it blocks for longer than `timeout`.
@@ -264,7 +290,8 @@ impl NodeShared {
     /// pending requests, it only wakes the node thread.
     pub(super) fn run_event_loop(&self) {
         if self.mailbox.pending() >= MIN_DELEGATED_REQUESTS {
-            return self.node_thread.unpark();
+            self.node_thread.unpark();
+            return;
         }
         self.process_mailbox_and_notify(|| self.event_loop.try_lock(), LogWriter::LogThread);
     }
@@ -293,6 +320,7 @@ impl NodeShared {
         }
     }
 
+    /// Runs iterations until the mailbox is empty, or another thread has the event-loop lock.
     fn process_mailbox<'a>(
         &'a self,
         lock_event_loop: impl Fn() -> Option<MutexGuard<'a, Outbox>>,
@@ -305,6 +333,7 @@ impl NodeShared {
             if self.has_ended() {
                 return;
             }
+
             start_event_delay();
             // A panic may leave the core inconsistent. This is safe, because the node then halts
             // and never uses the core again.
@@ -315,21 +344,30 @@ impl NodeShared {
                 Ok(responses)
             }));
             let events = stop_event_delay();
-            let result = result
-                .unwrap_or_else(|panic| Err(panic_error("the event loop", &*panic)))
-                .map_err(|error| self.begin_halt(error));
+            // The halt begins under the driver lock, so that no iteration follows the failed one.
+            let result = match result {
+                Ok(Ok(responses)) => Ok(responses),
+                Ok(Err(error)) => Err(self.begin_halt(error)),
+                Err(panic) => Err(self.begin_halt(panic_error("the event loop", &*panic))),
+            };
             let wake_at = driver.wake_at().nanos();
             self.wake_at.store(wake_at, Ordering::SeqCst);
             drop(driver);
+
             if writer == LogWriter::LogThread {
                 self.log.wake_log_thread();
             }
             outbox.call_transport();
             drop(outbox);
+            // Dropping the delayed log events passes them to the subscribers, now without a lock.
             drop(events);
+
             match result {
                 Ok(responses) => responses.send(&self.mailbox),
-                Err(is_first_cause) => return self.finish_halt(is_first_cause),
+                Err(halt) => {
+                    self.finish_halt(halt);
+                    return;
+                }
             }
             if wake_at < self.parked_until.load(Ordering::SeqCst) {
                 self.node_thread.unpark();
@@ -394,25 +432,27 @@ impl NodeShared {
 
     /// Stops the node permanently after a failure, and responds to all waiting callers.
     pub(super) fn halt(&self, cause: Error) {
-        let is_first_cause = self.begin_halt(cause);
-        self.finish_halt(is_first_cause);
+        let halt = self.begin_halt(cause);
+        self.finish_halt(halt);
     }
 
-    /// Begins to [`halt`](Self::halt) the node. Returns whether `cause` is the first cause.
+    /// Begins to [`halt`](Self::halt) the node: stores the cause, and sets `has_ended`.
     ///
     /// The caller may hold the driver lock. The cause is stored before the flag, because a thread
     /// that sees the flag reads the cause.
-    pub(super) fn begin_halt(&self, cause: Error) -> bool {
+    pub(super) fn begin_halt(&self, cause: Error) -> PendingHalt {
         let is_first_cause = self.halted.set(Arc::new(cause)).is_ok();
         self.has_ended.store(true, Ordering::SeqCst);
-        is_first_cause
+        PendingHalt { is_first_cause }
     }
 
     /// Completes [`halt`](Self::halt). The driver lock must be released.
-    pub(super) fn finish_halt(&self, is_first_cause: bool) {
+    pub(super) fn finish_halt(&self, halt: PendingHalt) {
         self.end_requests();
         self.node_thread.unpark();
-        if let (true, Some(cause)) = (is_first_cause, self.halted.get()) {
+        if halt.is_first_cause
+            && let Some(cause) = self.halted.get()
+        {
             let cluster = self.ids.cluster();
             let member = self.name.clone();
             let cause = Arc::clone(cause);
@@ -433,6 +473,7 @@ impl NodeShared {
         self.mailbox.close();
         self.watch_hub.shut_down();
         self.deferred_tasks.close();
+
         // Any later iteration sees `has_ended`, and the mailbox is closed: no request is missed.
         let mut driver = self.driver.lock();
         let unanswered = driver.take_unanswered(&self.mailbox, || self.shutdown_error());

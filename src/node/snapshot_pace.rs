@@ -13,7 +13,7 @@ use crate::base::time::Instant;
 /// The pause after a section, as a multiple of the time that the section took.
 const PAUSE_FACTOR: u32 = 6;
 
-/// The longest pause. Closing the node waits for it.
+/// The longest pause. A node that closes may have to wait this long for the snapshot thread.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// After the log has grown by this much, a backup no longer pauses, so that it ends before the
@@ -21,7 +21,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(50);
 const BACKUP_LOG_GROWTH: u64 = 16 << 20;
 
 /// After the log has grown by this much, a snapshot no longer pauses. New values cannot be evicted
-/// until it ends.
+/// until the snapshot is complete.
 const SNAPSHOT_LOG_GROWTH: u64 = 4 << 20;
 
 /// The pace of one snapshot.
@@ -30,9 +30,17 @@ pub(super) struct SnapshotPace<'a> {
     /// The smallest size of the log since the snapshot began. The log shrinks when old segments are
     /// removed.
     log_bytes: Cell<u64>,
+    /// The growth of the log after which there are no more pauses.
     max_log_growth: u64,
-    /// When the current section began, and how often the log had been synced by then.
-    section: Cell<(Instant, u64)>,
+    section_start: Cell<SectionStart>,
+}
+
+/// The moment at which the current section began.
+#[derive(Clone, Copy)]
+struct SectionStart {
+    at: Instant,
+    /// The number of log syncs until then.
+    syncs: u64,
 }
 
 impl<'a> SnapshotPace<'a> {
@@ -42,25 +50,30 @@ impl<'a> SnapshotPace<'a> {
 
     pub(super) fn for_backup(shared: &'a NodeShared) -> Self {
         let log = shared.log.stats();
-        let section = Cell::new((shared.clock.now(), log.syncs));
-        Self { shared, log_bytes: Cell::new(log.bytes), max_log_growth: BACKUP_LOG_GROWTH, section }
+        let section_start = Cell::new(SectionStart { at: shared.clock.now(), syncs: log.syncs });
+        Self {
+            shared,
+            log_bytes: Cell::new(log.bytes),
+            max_log_growth: BACKUP_LOG_GROWTH,
+            section_start,
+        }
     }
 
     /// Pauses between two sections, if the log was written during the last one.
     pub(super) fn pause(&self) {
         let log = self.shared.log.stats();
-        let (started, syncs) = self.section.get();
-        let duration = self.shared.clock.now().since(started);
+        let start = self.section_start.get();
+        let duration = self.shared.clock.now().since(start.at);
         let smallest = self.log_bytes.get().min(log.bytes);
         self.log_bytes.set(smallest);
-        let is_short = log.bytes - smallest < self.max_log_growth;
-        if log.syncs > syncs && is_short && !duration.is_zero() {
+        let may_pause = log.bytes - smallest < self.max_log_growth;
+        if log.syncs > start.syncs && may_pause && !duration.is_zero() {
             thread::park_timeout((duration * PAUSE_FACTOR).min(MAX_PAUSE));
         } else {
             // A thread that waits for this processor may hold a lock that others need. Without this
             // call, it would run only after the next tick of the scheduler, in a few milliseconds.
             thread::yield_now();
         }
-        self.section.set((self.shared.clock.now(), log.syncs));
+        self.section_start.set(SectionStart { at: self.shared.clock.now(), syncs: log.syncs });
     }
 }

@@ -1,7 +1,7 @@
-//! The threads of a node: the node thread, and the snapshot thread. `log_queue.rs` has the third.
+//! Starts and joins the three threads of a node, and runs the node thread and the snapshot thread.
 //!
-//! They have names, catch panics, and are joined at shutdown. The node thread also owns the threads
-//! that read values (`value_readers.rs`).
+//! `log_queue.rs` runs the log thread. All threads have names, catch panics, and are joined at
+//! shutdown. The node thread also owns the threads that read values (`value_readers.rs`).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::base::sync::channel::{self, Receiver, RecvTimeoutError, Sender};
 use crate::base::sync::spawn_scoped;
 use crate::base::sync::thread::{self, JoinHandle};
 use crate::base::time::{Instant, nanos};
-use crate::cluster::io::{EntryBlocks, Input, Output};
+use crate::cluster::io::{DiskInput, EntryBlocks, Input, Output};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::NotifyBudget;
 use crate::node::driver::{Driver, SnapshotWorker};
@@ -45,8 +45,8 @@ const MIN_GC_PAUSE: Duration = Duration::from_micros(50);
 
 /// The pause after freeing a block of discarded log entries.
 ///
-/// It spreads a tenth of a second of work over half a second, so that other threads can use the
-/// processor and the allocator in between.
+/// The pauses spread a tenth of a second of work over half a second, so that other threads can
+/// use the processor and the allocator in between.
 const FREE_PAUSE: Duration = Duration::from_millis(1);
 
 /// The number of batches of log entries that are read ahead. Each has about 1 MiB.
@@ -63,23 +63,28 @@ pub(super) struct Threads {
     guard: Option<ThreadGuard>,
 }
 
-/// What only a single thread uses.
+/// The values that move to the node thread and to the snapshot thread when these start.
 pub(super) struct ThreadParts {
     pub(super) parker: Parker,
     pub(super) worker: SnapshotWorker,
     pub(super) jobs: Receiver<Option<Output>>,
 }
 
-/// The sender for `all_ended`, and the lock on the data directory.
+/// Shows that a thread is still running, and keeps the data directory locked meanwhile.
 ///
 /// Each thread holds a copy. The directory therefore stays locked until the last thread that could
 /// write has ended, however long the disk blocks it.
-type ThreadGuard = (Sender<()>, Arc<DirLock>);
+#[derive(Clone)]
+struct ThreadGuard {
+    /// The sender for [`Threads::all_ended`]. It sends nothing, and is only dropped.
+    _end_signal: Sender<()>,
+    _dir_lock: Arc<DirLock>,
+}
 
 impl Threads {
     pub(super) fn new(lock: Arc<DirLock>, parts: ThreadParts) -> Self {
         let (end_signal, all_ended) = channel::bounded(0);
-        let guard = Some((end_signal, lock));
+        let guard = Some(ThreadGuard { _end_signal: end_signal, _dir_lock: lock });
         Self { parts: Some(parts), handles: Vec::with_capacity(3), all_ended, guard }
     }
 
@@ -130,7 +135,7 @@ impl Threads {
         }
         for handle in self.handles.drain(..) {
             // The thread has caught its own panic and halted the node.
-            drop(handle.join());
+            let _ = handle.join();
         }
         Ok(())
     }
@@ -145,9 +150,14 @@ pub(super) fn read_ahead(read: &mut ReadLog<'_>, receive: &mut dyn FnMut(Vec<Ent
     let has_started = {
         let read = &mut *read;
         let receive = &mut *receive;
-        // If `receive` panics, the receiver is dropped, so the other thread does not block.
+        // If `receive` panics, the channel is closed, so the other thread does not block.
         thread::scope(move |scope| {
-            let read = move || read(&mut |entries| drop(sender.send(entries)));
+            let read = move || {
+                read(&mut |entries| {
+                    // Sending fails only after a panic of `receive`.
+                    let _ = sender.send(entries);
+                });
+            };
             let started = spawn_scoped(scope, "quorate-read", read);
             while let Ok(entries) = receiver.recv() {
                 receive(entries);
@@ -177,6 +187,7 @@ fn run_node_thread(shared: &NodeShared, parker: &Parker, readers: &mut ValueRead
         shared.deferred_tasks.run();
         #[cfg(feature = "metrics")]
         metrics.publish_if_due();
+
         if shared.watch_hub.advance(shared.clock.now(), NOTIFY_BUDGET, true) {
             // Notifying watchers takes precedence over garbage collection.
             continue;
@@ -184,6 +195,7 @@ fn run_node_thread(shared: &NodeShared, parker: &Parker, readers: &mut ValueRead
         if next_gc.is_none_or(|next_gc| next_gc <= shared.clock.now()) {
             next_gc = shared.run_gc();
         }
+
         if let Some(max_sleep) = shared.sleep_duration() {
             let until_gc = next_gc.map(|next_gc| next_gc.since(shared.clock.now()));
             parker.park_timeout(until_gc.map_or(max_sleep, |until_gc| until_gc.min(max_sleep)));
@@ -204,7 +216,7 @@ impl NodeShared {
         let is_late = busy_since.is_some_and(|since| now.since(since) >= self.slow_disk_timeout);
         if is_late != *is_overdue {
             *is_overdue = is_late;
-            self.mailbox.push_report(Input::DiskOverdue(is_late));
+            self.mailbox.push_report(Input::Disk(DiskInput::Overdue(is_late)));
         }
     }
 
@@ -219,22 +231,26 @@ impl NodeShared {
         if self.has_ended() {
             return None;
         }
+
         let started = self.clock.now();
-        let result = catch_unwind(AssertUnwindSafe(|| self.gc_step(&mut driver, started)))
-            .map_err(|panic| self.begin_halt(panic_error("garbage collection", &*panic)));
+        let result = match catch_unwind(AssertUnwindSafe(|| self.gc_step(&mut driver, started))) {
+            Ok(has_more) => Ok(has_more),
+            Err(panic) => Err(self.begin_halt(panic_error("garbage collection", &*panic))),
+        };
         let ended = self.clock.now();
         let duration = ended.since(started);
         self.longest_gc_step.fetch_max(nanos(duration), Ordering::Relaxed);
-        // If there is input, the thread that processes it already waits for the driver lock.
+        // If the mailbox has input, this step has delayed the thread that will process the input.
         let has_delayed = self.mailbox.has_input();
         drop(driver);
+
         match result {
             Ok(has_more) => has_more.then(|| {
                 let duration = duration.max(MIN_GC_PAUSE);
                 ended.after(if has_delayed { duration * BUSY_PAUSE_FACTOR } else { duration })
             }),
-            Err(is_first_cause) => {
-                self.finish_halt(is_first_cause);
+            Err(halt) => {
+                self.finish_halt(halt);
                 None
             }
         }
@@ -256,9 +272,9 @@ impl NodeShared {
 
     /// Returns how long the node thread may sleep, or `None` if there is work to do.
     ///
-    /// Another thread that runs the event loop wakes the node thread if it would sleep for too
-    /// long. The order of the stores and loads, here and in `process_mailbox`, guarantees that one
-    /// of the two threads sees the value of the other.
+    /// Another thread that runs the event loop can make `wake_at` earlier, and must then wake the
+    /// node thread. This function stores `parked_until` and then loads `wake_at`, and
+    /// `process_mailbox` does the reverse. So at least one of the threads sees the other's value.
     fn sleep_duration(&self) -> Option<Duration> {
         self.parked_until.store(u64::MAX, Ordering::SeqCst);
         let deadline = self.wake_at.load(Ordering::SeqCst);
@@ -282,14 +298,15 @@ fn run_snapshot_thread(
             return;
         }
         if let Output::DiscardEntries(entries) = job {
-            // This frees the rest of the previous `DiscardEntries` job at once. Usually nothing is
-            // left of it, because a whole snapshot has been written since then.
+            // The assignment frees the remaining entries of the previous job at once. Usually none
+            // remain, because a whole snapshot has been written since then.
             discarded = entries;
             continue;
         }
+
         let pace = SnapshotPace::for_snapshot(shared);
         let pause_and_check = || {
-            // Other members may wait for parts of a snapshot, which this thread reads too.
+            // Do not pause while jobs are queued: other members may wait for a chunk of a snapshot.
             if jobs.is_empty() {
                 pace.pause();
             } else {
@@ -303,7 +320,10 @@ fn run_snapshot_thread(
                 shared.run_event_loop();
             }
             Ok(None) => {}
-            Err(error) => return shared.halt(error),
+            Err(error) => {
+                shared.halt(error);
+                return;
+            }
         }
     }
 }

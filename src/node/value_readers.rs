@@ -1,6 +1,7 @@
 //! The threads that read values from the disk. They start when the first value must be read.
 //!
-//! They belong to the node thread, which ends after them, and so keeps the directory locked.
+//! The node thread owns these threads, and ends after them. The data directory therefore stays
+//! locked while they run.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -18,12 +19,14 @@ const THREAD_NAME: &str = "quorate-values";
 pub(super) struct ValueReadQueue {
     sender: Sender<Option<Box<ValueRead>>>,
     receiver: Receiver<Option<Box<ValueRead>>>,
+    /// Whether a read was ever queued. The node thread then starts the threads.
     is_used: AtomicBool,
 }
 
 impl Default for ValueReadQueue {
     fn default() -> Self {
-        // The replica limits the reads, so there is always room for them and for the end.
+        // The core has at most `MAX_VALUE_READS` reads in progress. The other half of the queue
+        // is for the `None` that ends each thread.
         let (sender, receiver) = channel::bounded(2 * MAX_VALUE_READS);
         Self { sender, receiver, is_used: AtomicBool::new(false) }
     }
@@ -31,14 +34,15 @@ impl Default for ValueReadQueue {
 
 impl ValueReadQueue {
     pub(super) fn push(&self, read: Box<ValueRead>, node_thread: &Unparker) {
-        assert!(self.sender.try_send(Some(read)).is_ok(), "the replica limits its reads");
+        let queued = self.sender.try_send(Some(read));
+        assert!(queued.is_ok(), "the replica limits its reads");
         if !self.is_used.swap(true, Ordering::SeqCst) {
             node_thread.unpark();
         }
     }
 }
 
-/// The threads, as the node thread sees them. Dropping this value ends them.
+/// The handle with which the node thread starts the readers. Dropping it ends them.
 pub(super) struct ValueReaders<'scope, 'env> {
     scope: &'scope thread::Scope<'scope, 'env>,
     shared: &'env NodeShared,
@@ -56,7 +60,8 @@ impl ValueReaders<'_, '_> {
         let shared = self.shared;
         while self.started < MAX_VALUE_READS && shared.value_reads.is_used.load(Ordering::SeqCst) {
             if let Err(error) = spawn_scoped(self.scope, THREAD_NAME, move || read_values(shared)) {
-                return shared.halt(Error::io("cannot start a thread", error));
+                shared.halt(Error::io("cannot start a thread", error));
+                return;
             }
             self.started += 1;
         }
@@ -65,7 +70,10 @@ impl ValueReaders<'_, '_> {
 
 impl Drop for ValueReaders<'_, '_> {
     fn drop(&mut self) {
-        (0..self.started).for_each(|_| drop(self.shared.value_reads.sender.try_send(None)));
+        for _ in 0..self.started {
+            // The queue always has room for this.
+            let _ = self.shared.value_reads.sender.try_send(None);
+        }
     }
 }
 

@@ -1,15 +1,15 @@
-//! The interface between handles, such as [`Store`](crate::Store), and what serves them.
+//! The interface through which handles, such as [`Store`](crate::Store), submit their requests.
 //!
-//! A [`Backend`] accepts requests, which are plain data (`request.rs`). A node is one, and so is a
-//! client that is connected to a cluster (`client/`). The crate `quorate-sim` runs both without
-//! threads. The same handles therefore work in all of them.
+//! A [`Backend`] accepts requests, which are plain data (`request.rs`). A node is a backend, and so
+//! is a client that is connected to a cluster (`client/`). The crate `quorate-sim` runs both
+//! without threads. The same handles therefore work with every kind of backend.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Request, Response, quota};
+use super::{LeaseReleases, Request, Response, quota};
 use crate::base::codec::impl_encode;
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
@@ -18,10 +18,9 @@ use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchSource;
-use crate::requests::LeaseReleases;
 use crate::state_machine::Command;
 
-/// What serves the requests of handles: a node, or a client.
+/// A node or a client, which serves the requests of handles.
 pub trait Backend: Scheduler {
     /// Submits a request without blocking. If this fails, the request was not accepted.
     fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()>;
@@ -43,12 +42,15 @@ pub trait Backend: Scheduler {
 
     /// Fails if the backend serves no reads. For a node, see [`LocalData::reader`].
     fn check_readable(&self) -> Result<()> {
-        self.local().map_or_else(|| self.check_open(), |local| local.reader().map(drop))
+        let Some(local) = self.local() else { return self.check_open() };
+        local.reader()?;
+        Ok(())
     }
 
     /// Fails if a command exceeds the quota. A client leaves this check to its member.
     fn check_quota(&self, command: &Command) -> Result<()> {
-        self.local().map_or(Ok(()), |local| quota::check(&self.limits(), local.reader()?, command))
+        let Some(local) = self.local() else { return Ok(()) };
+        quota::check(&self.limits(), local.reader()?, command)
     }
 
     /// Returns whether a handle may close the backend with [`Request::EndSessions`].
@@ -126,11 +128,13 @@ pub trait Scheduler: Send + Sync + 'static {
 pub trait LocalData {
     /// Returns a reader of the newest published revision.
     ///
-    /// Fails after the node has shut down, unless a disk failure has halted it. The state is still
-    /// intact then. It also fails while the state differs from that of a majority.
+    /// Fails after the node has shut down, unless a disk failure has halted it, which leaves the
+    /// state in memory intact. Also fails while the member has diverged from a majority.
     fn reader(&self) -> Result<&MvccReader>;
 
-    /// Returns a reader for a request that has its response, also if the node has closed since.
+    /// Returns a reader with which a caller completes a request that the node has responded to.
+    ///
+    /// Unlike [`reader`](Self::reader), this also succeeds if the node has closed since.
     fn response_reader(&self) -> Result<&MvccReader> {
         self.reader()
     }
@@ -167,7 +171,7 @@ pub struct ResponseSender {
 impl ResponseSender {
     /// Sends the response, unless the caller has dropped its call.
     pub fn send(self, response: Result<Response>) {
-        drop(self.sender.send(response));
+        let _ = self.sender.send(response);
     }
 
     pub fn is_closed(&self) -> bool {
@@ -197,7 +201,7 @@ impl Submission {
         (Self { request, timeout, share: None, response }, receiver)
     }
 
-    /// Starts the time of the request, if it is timed.
+    /// Records when the backend accepted the request, if it is [timed](Request::is_timed).
     pub fn start(&mut self, now: Instant) {
         if self.request.is_timed() {
             self.response.started_at = now;
@@ -270,7 +274,9 @@ pub fn shutdown_error(backend: &dyn Backend) -> Error {
 /// The size of the largest response to a client, unless a single value needs more.
 pub const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// Fails if a response is too large for a client of a member with this limit for requests.
+/// Fails if a response of `bytes` is too large to send to a client.
+///
+/// The limit grows with the member's `max_request_bytes`, so that every stored value fits.
 pub fn check_response_size(bytes: usize, max_request_bytes: usize) -> Result<()> {
     let limit = MAX_RESPONSE_BYTES.max(2 * max_request_bytes);
     if bytes <= limit {
@@ -283,7 +289,9 @@ pub fn check_response_size(bytes: usize, max_request_bytes: usize) -> Result<()>
     Err(Error::new(ErrorKind::TooLarge, text))
 }
 
-/// Reports an unknown outcome, because the kind of `cause` would imply that nothing was written.
+/// Returns the error for a write that was applied, but whose response cannot be sent.
+///
+/// The error has an unknown outcome, because `cause` alone would imply that nothing was written.
 pub fn response_lost(cause: Error) -> Error {
     let text = "the write was applied, but its response cannot be sent";
     Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()

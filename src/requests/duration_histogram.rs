@@ -1,4 +1,4 @@
-//! A histogram of durations, for the metrics.
+//! A histogram of how long callers wait for their writes, for the metrics.
 
 use std::time::Duration;
 

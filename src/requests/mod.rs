@@ -3,11 +3,26 @@
 //! Handles such as [`Store`](crate::Store) submit a [`Request`] to a [`Backend`], which is a node
 //! or a client. The *agent* is the part of a backend that works for its callers until each request
 //! has a [`Response`]. It is a state machine without I/O, and nodes and clients share it.
+//! A client treats a member as a follower treats its leader. The agent of either one numbers each
+//! write once, and sends the write until its outcome is known. The agent also renews the leases of
+//! sessions, and cleans up after dropped calls. Nodes and clients differ only in how a write
+//! travels, and in how its response returns: see [`AgentContext`].
 //!
-//! A client treats a member as a follower treats its leader. Both number each write once and send
-//! it until they know its outcome (`writes.rs`). Both renew the leases of their sessions, and clean
-//! up after dropped calls (`leases/`). They differ only in how a write travels, and in how its
-//! response returns.
+//! The files, roughly in the order in which a request meets them:
+//!
+//! | file | contains |
+//! |---|---|
+//! | `request.rs` | the requests and the responses, as plain data |
+//! | `backend.rs` | the traits through which a handle submits a request |
+//! | `quota.rs` | the check that rejects a write if the store is full |
+//! | `writes.rs` | the writes whose outcome is not known yet |
+//! | `timers.rs` | the timers of callers, and the deadlines of requests |
+//! | `leases/mod.rs` | the writes that the agent makes for leases |
+//! | `leases/managed.rs` | what the holder of a lease shares with the agent that renews it |
+//! | `leases/renewals.rs` | when the agent renews each lease |
+//! | `leases/pending_deletions.rs` | the abandoned keys that the agent deletes |
+//! | `slow_calls.rs` | the warning that explains a slow call |
+//! | `duration_histogram.rs` | the durations of writes, for the metrics |
 
 mod backend;
 #[cfg(feature = "metrics")]
@@ -58,15 +73,18 @@ pub trait AgentContext {
     /// Returns the format in which writes are sent.
     fn format(&self) -> Format;
 
-    /// Returns the origin of a write.
+    /// Returns the stamp that identifies a write of this backend in the state machine.
     fn origin(&self, sequence: u64, watermark: u64) -> Origin;
 
-    /// Returns the number of the way that writes take now, or `None` if there is none.
+    /// Returns a number that identifies where writes are sent now, or `None` if they must wait.
     ///
-    /// On a node, this is the term of its leader. On a client, it is the number of its link.
+    /// On a node, this is the term of its leader. On a client, it is the number of its link. When
+    /// the number changes, the agent sends its pending writes again.
     fn route(&self) -> Option<u64>;
 
-    /// Returns the end of a timeout error, unless the route is known to work.
+    /// Returns why writes make no progress, or `None` if the route is known to work.
+    ///
+    /// The text continues the error message "its deadline passed ..".
     fn unavailability(&self) -> Option<String>;
 
     fn deadlines(&mut self) -> &mut Deadlines;
@@ -76,6 +94,7 @@ pub trait AgentContext {
     /// Wakes the waiters of a managed lease that has ended, after all locks are released.
     fn report_lost(&mut self, lease: Arc<ManagedLease>);
 
+    /// Counts an event for the statistics of the simulator.
     fn count(&mut self, _event: AgentEvent) {}
 
     /// Registers the deadline of a new request or write.
@@ -83,7 +102,9 @@ pub trait AgentContext {
         self.deadlines().add(deadline);
     }
 
-    /// Returns whether a deadline has passed. If not, registers it again.
+    /// Returns whether a deadline has passed.
+    ///
+    /// If not, registers the deadline again, because [`Deadlines::start_expiry`] has forgotten it.
     fn has_passed(&mut self, deadline: Instant) -> bool {
         let has_passed = deadline <= self.now();
         if !has_passed {

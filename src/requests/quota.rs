@@ -8,7 +8,7 @@
 //! A write that has waited for its turn is checked again, so concurrent writes exceed the quota
 //! only by what is in flight (`node/driver/write_queue.rs`).
 //!
-//! A full store must let its users free space:
+//! A full store must let its users free space, so some writes may exceed the quota:
 //!
 //! | write | limit of the live data |
 //! |---|---|
@@ -17,11 +17,12 @@
 //! | replaces or deletes at least as much as it adds | a sixteenth more |
 //! | any other | the quota |
 //!
-//! The errors of failed jobs can take the live data beyond all these limits. A worker must still be
-//! able to open a session then.
+//! The first row has no limit, because the errors of failed jobs can take the live data beyond all
+//! other limits, and a worker must still be able to open a session then. The "long reason" of the
+//! second row is the error text of a failed job.
 //!
-//! The third kind is an estimate: concurrent writes can all count the same deleted key. Its limit
-//! keeps them from taking the reserve of the second kind.
+//! The third row rests on an estimate: concurrent writes can all count the same deleted key as
+//! freed. Its lower limit keeps these writes from using up the reserve of the second row.
 
 use super::Limits;
 use crate::base::vec_map::VecSet;
@@ -49,6 +50,7 @@ pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<
     if added == 0 {
         return Ok(());
     }
+
     let quota = limits.quota_bytes;
     let with_history = limits.quota_includes_history;
     let bytes = used_bytes(limits, reader);
@@ -59,6 +61,7 @@ pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<
     {
         return Ok(());
     }
+
     let (data, remedy) = if with_history {
         ("live data and the history have", "delete keys, then compact")
     } else {
@@ -71,10 +74,11 @@ pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<
     Err(Error::new(ErrorKind::NoSpace, message))
 }
 
-/// Returns whether a command may use the margin of a disk.
+/// Returns whether a command helps to free space, and so may run on a disk that is almost full.
 ///
-/// A replaced version stays in the history. So a write of data must free at least
-/// [`VERSION_BYTES`] more than it adds, and a caller cannot repeat such writes without end.
+/// A replaced version stays in the history. A write of data therefore counts only if it frees at
+/// least [`VERSION_BYTES`] more than it adds. Otherwise a caller could repeat it until the disk is
+/// full.
 pub fn is_cleanup(reader: &MvccReader, command: &Command) -> bool {
     added_bytes(reader, command) <= MAX_RESERVE_BYTES
         && (!command.adds_data() || frees_space(reader, command, VERSION_BYTES))
@@ -85,7 +89,7 @@ fn added_bytes(reader: &MvccReader, command: &Command) -> usize {
         Command::Put(put) => put_bytes(reader, put),
         Command::Txn(txn) => txn_bytes(reader, txn),
         Command::Job(job) => job_bytes(job),
-        Command::ExtendedPut(it) => put_bytes(reader, &it.put) + lease_bytes(it),
+        Command::ExtendedPut(extended) => put_bytes(reader, &extended.put) + lease_bytes(extended),
         _ => 0,
     }
 }
@@ -104,15 +108,19 @@ fn used_bytes(limits: &Limits, reader: &MvccReader) -> usize {
 }
 
 fn put_bytes(reader: &MvccReader, put: &txn::PutCommand) -> usize {
-    let mut value = put.value.len();
-    if put.ignore_value {
+    let value_bytes = if put.ignore_value {
         // The new version contains a copy of the current value.
-        value = current(reader, &put.key).map_or(0, |kv| kv.value_len());
-    }
-    VERSION_BYTES + put.key.len() + value
+        current(reader, &put.key).map_or(0, |kv| kv.value_len())
+    } else {
+        put.value.len()
+    };
+    VERSION_BYTES + put.key.len() + value_bytes
 }
 
-/// A transition replaces one record with another one, so consumers can drain a full store.
+/// Returns the bytes that a change of a job adds.
+///
+/// A change of the state only replaces one record with another. It counts as 0 bytes, so that
+/// consumers can drain a full store.
 fn job_bytes(command: &JobCommand) -> usize {
     let key_bytes = |id: &[u8]| VERSION_BYTES + command.queue.len() + id.len();
     match &command.change {
@@ -131,7 +139,9 @@ fn frees_space(reader: &MvccReader, command: &Command, surplus: usize) -> bool {
     let frees = |growth: i128| growth + surplus as i128 <= 0;
     match command {
         Command::Put(put) => frees(put_growth(reader, put)),
-        Command::ExtendedPut(it) => frees(put_growth(reader, &it.put) + lease_bytes(it) as i128),
+        Command::ExtendedPut(extended) => {
+            frees(put_growth(reader, &extended.put) + lease_bytes(extended) as i128)
+        }
         Command::Txn(txn) => [&txn.success, &txn.failure].into_iter().all(|ops| {
             branch_bytes(reader, ops) == 0 || frees(branch_growth(reader, ops, &mut VecSet::new()))
         }),
@@ -160,26 +170,47 @@ fn job_growth(reader: &MvccReader, command: &JobCommand) -> i128 {
 ///
 /// Deletions can overlap, so `freed` collects the keys that are counted already.
 fn branch_growth(reader: &MvccReader, ops: &[txn::OpCommand], freed: &mut VecSet<Vec<u8>>) -> i128 {
-    let op_growth =
-        |op: &txn::OpCommand| match op {
+    let mut growth = 0;
+    for op in ops {
+        growth += match op {
             txn::OpCommand::Put(put) => put_growth(reader, put),
             txn::OpCommand::Txn(txn) if txn.compares.is_empty() => {
                 branch_growth(reader, &txn.success, freed)
             }
-            txn::OpCommand::Txn(txn) => branch_growth(reader, &txn.success, freed)
-                .max(branch_growth(reader, &txn.failure, freed)),
-            txn::OpCommand::Job(job) => job_growth(reader, job),
-            txn::OpCommand::Delete(delete) => {
-                let first =
-                    reader.pin(None).and_then(|at| at.chunk(&delete.range, None, MAX_FREED_KEYS));
-                let is_deleted = |key| protected_prefix(delete.range.start(), key).is_none();
-                let deleted = first.iter().flatten().filter(|kv| is_deleted(kv.key()));
-                let new = deleted.filter(|kv| freed.insert(kv.key().to_vec()));
-                -(new.map(version_bytes).sum::<usize>() as i128)
+            txn::OpCommand::Txn(txn) => {
+                let on_success = branch_growth(reader, &txn.success, freed);
+                let on_failure = branch_growth(reader, &txn.failure, freed);
+                on_success.max(on_failure)
             }
+            txn::OpCommand::Job(job) => job_growth(reader, job),
+            txn::OpCommand::Delete(delete) => -(freed_bytes(reader, delete, freed) as i128),
             txn::OpCommand::Range(_) => 0,
         };
-    ops.iter().map(op_growth).sum()
+    }
+    growth
+}
+
+/// Returns the size of the first keys that `delete` removes, and adds these keys to `freed`.
+///
+/// Keys that are in `freed` already do not count.
+fn freed_bytes(
+    reader: &MvccReader,
+    delete: &txn::DeleteCommand,
+    freed: &mut VecSet<Vec<u8>>,
+) -> usize {
+    let first_keys =
+        reader.pin(None).and_then(|view| view.chunk(&delete.range, None, MAX_FREED_KEYS));
+    let mut bytes = 0;
+    for kv in first_keys.iter().flatten() {
+        if protected_prefix(delete.range.start(), kv.key()).is_some() {
+            continue;
+        }
+        let is_new = freed.insert(kv.key().to_vec());
+        if is_new {
+            bytes += version_bytes(kv);
+        }
+    }
+    bytes
 }
 
 /// Returns the bytes of the branch that adds more.

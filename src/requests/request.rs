@@ -78,8 +78,7 @@ impl Request {
         Self::Lookup(Box::new(lookup))
     }
 
-    /// Returns whether the request is a write of a caller, which can take effect without a
-    /// response.
+    /// Returns whether the request changes the store, which it can do even if no response arrives.
     pub fn is_write(&self) -> bool {
         matches!(self, Self::Write(_) | Self::Compact(_) | Self::KeepAlive(_) | Self::OpenLease(_))
     }
@@ -118,8 +117,10 @@ pub enum Lookup {
     MemberNames,
     /// Returns the time of the lease clock, as the member estimates it.
     Clock,
-    /// Returns the clients that have granted the leases of up to [`MAX_NAMED_LEASES`] keys. A
-    /// client can guess leases, so it must name keys that it may read.
+    /// Returns the clients that have granted the leases of up to [`MAX_NAMED_LEASES`] keys.
+    ///
+    /// The request names keys instead of leases, because a client could guess the ID of a lease.
+    /// The member checks that the client may read the keys.
     ClientNames(Vec<Bytes>),
 
     // On a node, the caller's task runs the following lookups: see `Store::look_up`.
@@ -239,7 +240,7 @@ pub struct Freshness {
 
 impl_encode!(struct Freshness { serializable, at_least, max_staleness });
 
-/// A read of the next keys of a range. Unlike a range read, it does not count the others.
+/// A read of the next keys of a range. Unlike a range read, it does not count the remaining keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkQuery {
     pub range: KeyRange,

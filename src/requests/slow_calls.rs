@@ -1,8 +1,8 @@
 //! Explains slow calls: what they have waited for, in a warning that is rate-limited.
 //!
 //! The log is one queue, so all pending writes of a node wait for the same thing: whatever the next
-//! entry to apply waits for. A node therefore needs no times for each entry. It sums up the time in
-//! each stage, and a call subtracts the sums at its start from those at its end.
+//! entry to apply waits for. A node therefore needs no times for each entry. The node sums up the
+//! time in each stage, and a call subtracts the sums at its start from those at its end.
 
 use std::fmt;
 use std::time::Duration;
@@ -42,7 +42,10 @@ impl fmt::Display for WaitStage {
 pub struct StageTimes([Duration; 4]);
 
 impl StageTimes {
-    /// Counts all time after the queue for `stage`, for a call that does not wait for the log.
+    /// Attributes to `stage` all the time after the call left the queue.
+    ///
+    /// This is for a call that does not wait for the log, whose stages therefore say nothing about
+    /// the call.
     pub fn outside_the_log(mut self, stage: WaitStage) -> Self {
         let admitted: Duration = self.0[..3].iter_mut().map(std::mem::take).sum();
         self.0[stage as usize] += admitted;
@@ -103,7 +106,7 @@ pub struct SlowCallLog {
     suppressed: u64,
 }
 
-/// A warning. Logging it runs code of the application.
+/// The warning about one slow call. Logging it runs the application's `tracing` subscriber.
 pub struct SlowCall {
     span: Option<tracing::Span>,
     duration: Duration,
@@ -123,20 +126,22 @@ impl SlowCallLog {
             return None;
         }
         self.next_at = now.after(WARNING_INTERVAL);
-        let span = sender.span.take().map(|it| *it);
+        let span = sender.span.take().map(|span| *span);
         let duration = now.since(sender.started_at);
         Some(SlowCall { span, duration, suppressed: std::mem::take(&mut self.suppressed) })
     }
 }
 
 impl SlowCall {
-    /// Logs the call in the span of its caller. A client knows neither its member nor the stages.
-    pub fn log(self, cluster: ClusterId, node: Option<(String, StageTimes)>) {
+    /// Logs the call in the span of its caller.
+    ///
+    /// A node passes the name of its member and the times of the call. A client passes `None`.
+    pub fn log(self, cluster: ClusterId, details: Option<(String, StageTimes)>) {
         let Self { span, duration, suppressed } = self;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (member, stages) = node.unzip();
+        let (member, stages) = details.unzip();
         let [disk_ms, quorum_ms, apply_ms, queue_ms] =
-            std::array::from_fn(|stage| stages.map(|it| millis(it.0[stage])));
+            std::array::from_fn(|stage| stages.map(|times| millis(times.0[stage])));
         let warn = |parent: Option<Id>| {
             tracing::warn!(
                 parent: parent, %cluster, member, total_ms = millis(duration), queue_ms, disk_ms,
@@ -147,7 +152,10 @@ impl SlowCall {
         let in_span = |(id, subscriber): (&Id, &Dispatch)| {
             tracing::dispatcher::with_default(subscriber, || warn(Some(id.clone())));
         };
-        span.and_then(|span| span.with_subscriber(in_span)).unwrap_or_else(|| warn(None));
+        let logged = span.and_then(|span| span.with_subscriber(in_span));
+        if logged.is_none() {
+            warn(None);
+        }
     }
 }
 
@@ -183,6 +191,9 @@ mod tests {
         let mut sender = Submission::new(Request::Read, Duration::MAX).0.response;
         let mut log = SlowCallLog::default();
         let warnings = [1, 2, 9_000, 10_001].map(|ms| log.record(at(ms), &mut sender));
-        assert_eq!(warnings.map(|it| Some(it?.suppressed)), [Some(0), None, None, Some(2)]);
+        assert_eq!(
+            warnings.map(|warning| Some(warning?.suppressed)),
+            [Some(0), None, None, Some(2)]
+        );
     }
 }

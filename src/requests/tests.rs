@@ -13,8 +13,13 @@ pub struct AgentTestContext {
 }
 
 pub fn context() -> AgentTestContext {
-    let (now, deadlines, responses) = Default::default();
-    AgentTestContext { now, route: 1, node: NodeId::new(1), deadlines, responses }
+    AgentTestContext {
+        now: Instant::default(),
+        route: 1,
+        node: NodeId::new(1),
+        deadlines: Deadlines::default(),
+        responses: Vec::new(),
+    }
 }
 
 impl AgentTestContext {
@@ -38,9 +43,11 @@ impl AgentContext for AgentTestContext {
     }
 
     fn agent_settings(&self) -> AgentSettings {
-        let retry_interval = Duration::from_secs(1);
-        let stall_timeout = Duration::from_secs(5);
-        AgentSettings { retry_interval, stall_timeout, max_request_bytes: 64 << 10 }
+        AgentSettings {
+            retry_interval: Duration::from_secs(1),
+            stall_timeout: Duration::from_secs(5),
+            max_request_bytes: 64 << 10,
+        }
     }
 
     fn origin(&self, sequence: u64, watermark: u64) -> Origin {

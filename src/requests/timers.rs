@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::base::time::Instant;
 use crate::requests::ResponseSender;
 
-/// Below this number of timers, dropped ones are not removed.
+/// With fewer timers than this, it is not worthwhile to search for dropped timers.
 const MIN_SWEEP_LEN: usize = 64;
 
 /// The deadline if nothing is pending.
@@ -16,6 +16,9 @@ const NO_DEADLINE: Instant = Instant::from_nanos(u64::MAX);
 /// With them, calls do not need the timers of an async runtime. Most callers drop their timer long
 /// before it expires, because the event that they wait for has happened. Dropped timers are removed
 /// when there are many timers, and always before a new one is rejected.
+///
+/// `Due` is usually a time. A node also uses a version number, for callers that wait until the
+/// members or the attributes change.
 #[derive(Debug, Default)]
 pub struct Timers<Due> {
     /// The senders by deadline. Timers with equal deadlines are in the order of creation.
@@ -52,7 +55,7 @@ impl<Due: Copy + Ord> Timers<Due> {
 
     /// Removes and returns the first timer if it has expired.
     pub fn take_expired(&mut self, now: Due) -> Option<ResponseSender> {
-        let first = self.pending.first_entry().filter(|it| it.key().0 <= now)?;
+        let first = self.pending.first_entry().filter(|timer| timer.key().0 <= now)?;
         Some(first.remove())
     }
 
@@ -93,10 +96,10 @@ impl Deadlines {
         self.earliest
     }
 
-    /// Returns whether a deadline may have passed.
+    /// Returns whether a deadline may have passed, and if so forgets all deadlines.
     ///
     /// The caller must then check every pending deadline with
-    /// [`has_passed`](super::AgentContext::has_passed).
+    /// [`has_passed`](super::AgentContext::has_passed), which registers the remaining ones again.
     pub fn start_expiry(&mut self, now: Instant) -> bool {
         let is_due = self.earliest <= now;
         if is_due {

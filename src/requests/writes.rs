@@ -1,12 +1,13 @@
 //! Pending writes, from the caller's request until their outcome is known.
 //!
-//! Each write is stamped once with this node's identity and a sequence number, and then sent to the
-//! leader, or proposed directly if this node leads. It may be sent again, also to other leaders:
-//! the state machine applies the first copy that commits and skips the others.
+//! Each write is stamped once with the identity of its backend and a sequence number. A node then
+//! sends the write to the leader, or proposes it directly if the node leads. A write may be sent
+//! again, also to other leaders: the state machine applies the first copy that commits and skips
+//! the others.
 //!
-//! The response comes from this node's own state machine, when it applies the entry with the stamp.
-//! A caller whose write is acknowledged can therefore read it on this member. A client sends its
-//! writes to a member instead, and receives the responses from it (`client/backend/writes.rs`).
+//! On a node, the response comes from its own state machine, when it applies the entry with the
+//! stamp. A caller whose write is acknowledged can therefore read it on this member. A client sends
+//! its writes to a member instead, and receives the responses from it (`client/backend/writes.rs`).
 //!
 //! ```text
 //! caller ── put ──► [ 7: waiting ] ── send ──► leader A ✗ fails
@@ -43,10 +44,10 @@ const MAX_SIZE_FACTOR: u32 = 15;
 /// and starts at the oldest pending write, and some deletions wait until earlier writes have ended.
 pub const MAX_WAIT: Duration = Duration::from_secs(3600);
 
-/// The part of the node, or the caller, that receives the response to a write.
+/// The part of the backend, or the caller, that receives the response to a write.
 #[derive(Debug)]
 pub enum WriteOwner {
-    /// The node itself, which ignores the response.
+    /// The backend itself, which ignores the response.
     Internal,
     /// The node itself, which announces its boot.
     Announcement,
@@ -69,8 +70,8 @@ pub struct PendingWrite {
     pub owner: WriteOwner,
     pub payload: Bytes,
     pub deadline: Instant,
-    /// The route and the time of the last attempt. `None` if the write must be sent (again).
-    sent: Option<(u64, Instant)>,
+    /// The last attempt. `None` if the write must be sent (again).
+    sent: Option<Attempt>,
     /// The number of attempts that may have reached a log. If it is 0, the write was not applied.
     pub attempts: u32,
     /// The state machine has postponed the write until a large command or a change of the
@@ -80,9 +81,17 @@ pub struct PendingWrite {
     received_at: Instant,
 }
 
+/// Where and when a write was sent.
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    /// See [`AgentContext::route`].
+    route: u64,
+    sent_at: Instant,
+}
+
 impl PendingWrite {
     pub fn is_sent_on(&self, route: u64) -> bool {
-        self.sent.is_some_and(|(sent_on, _)| sent_on == route)
+        self.sent.is_some_and(|attempt| attempt.route == route)
     }
 }
 
@@ -173,7 +182,7 @@ impl PendingWrites {
         Ok(())
     }
 
-    /// Adds a write of the node itself. Returns false if the window is full.
+    /// Adds a write of the backend itself. Returns false if the window is full.
     pub fn push_internal(
         &mut self,
         cx: &mut impl AgentContext,
@@ -184,7 +193,9 @@ impl PendingWrites {
         self.push(cx, owner, payload, deadline).is_ok()
     }
 
-    /// Makes the next batch consider all writes again, because the route or its filter has changed.
+    /// Makes [`next_batch`](Self::next_batch) start again at the oldest pending write.
+    ///
+    /// Call this when the route has changed, or when `may_send` could accept more writes.
     pub fn rewind(&mut self) {
         self.next_unsent = 0;
     }
@@ -205,8 +216,9 @@ impl PendingWrites {
         let Some(route) = cx.route() else { return batch };
         self.last_batch.clear();
         while let Some(slot) = self.window.get_mut(self.next_unsent) {
-            if let Some(pending) =
-                slot.as_mut().filter(|it| !it.is_sent_on(route) && may_send(self.next_unsent, it))
+            if let Some(pending) = slot
+                && !pending.is_sent_on(route)
+                && may_send(self.next_unsent, pending)
             {
                 bytes += pending.payload.len();
                 if !batch.is_empty() && bytes > max_bytes {
@@ -218,7 +230,7 @@ impl PendingWrites {
                         Some(_) => AgentEvent::RetryOnNewRoute,
                     });
                 }
-                pending.sent = Some((route, cx.now()));
+                pending.sent = Some(Attempt { route, sent_at: cx.now() });
                 pending.attempts += 1;
                 batch.push(pending.payload.clone());
                 self.last_batch.push(self.next_unsent);
@@ -228,7 +240,9 @@ impl PendingWrites {
         batch
     }
 
-    /// Takes out the callers' writes that were not sent to this leader, and that do not fit.
+    /// Fails the callers' writes that were not sent on `route` and for which `fits` returns false.
+    ///
+    /// The error reports a full disk, with `reason` as its text.
     pub fn refuse_unsent(
         &mut self,
         route: u64,
@@ -238,14 +252,14 @@ impl PendingWrites {
         let is_refused = |pending: &mut PendingWrite| {
             pending.owner.is_caller() && !pending.is_sent_on(route) && !fits(&pending.payload)
         };
-        let unsent = self.window.iter_mut().skip(self.next_unsent);
-        let refused = unsent.filter_map(|slot| slot.take_if(is_refused)).map(|pending| {
+        let mut refused = Vec::new();
+        for slot in self.window.iter_mut().skip(self.next_unsent) {
+            let Some(pending) = slot.take_if(is_refused) else { continue };
             let error = Error::full_disk(reason);
             let is_unknown = pending.attempts > 0;
             let error = if is_unknown { error.with_unknown_outcome() } else { error };
-            (pending.owner, Response::Failed(error))
-        });
-        let refused = refused.collect();
+            refused.push((pending.owner, Response::Failed(error)));
+        }
         self.trim();
         refused
     }
@@ -272,7 +286,7 @@ impl PendingWrites {
             let size_factor = size_factor.unwrap_or(u32::MAX).clamp(1, MAX_SIZE_FACTOR);
             let timeout = cx.agent_settings().retry_interval * factor * size_factor;
             !pending.is_postponed
-                && pending.sent.is_some_and(|(_, sent_at)| cx.now().since(sent_at) >= timeout)
+                && pending.sent.is_some_and(|attempt| cx.now().since(attempt.sent_at) >= timeout)
         });
     }
 
@@ -285,8 +299,11 @@ impl PendingWrites {
         self.resend(|pending| {
             let must_wait =
                 is_changing_members && Command::encoded_changes_members(&pending.payload);
-            has_postponed |= must_wait && pending.is_postponed;
-            !must_wait && std::mem::take(&mut pending.is_postponed)
+            if must_wait {
+                has_postponed |= pending.is_postponed;
+                return false;
+            }
+            std::mem::take(&mut pending.is_postponed)
         });
         self.has_postponed = has_postponed;
     }
@@ -314,10 +331,12 @@ impl PendingWrites {
 
     /// Marks a write as unsent, because its last attempt has ended with an error.
     ///
-    /// An attempt that is known not to be applied does not count.
+    /// `is_unknown` tells whether that attempt may have been applied. If not, it is subtracted from
+    /// the attempts of the write.
     pub fn retry(&mut self, sequence: u64, is_unknown: bool) {
         let Some(pending) = self.slot(sequence).and_then(Option::as_mut) else { return };
-        if pending.sent.take().is_some() && !is_unknown {
+        let last_attempt = pending.sent.take();
+        if last_attempt.is_some() && !is_unknown {
             pending.attempts -= 1;
         }
         self.rewind();
@@ -379,15 +398,14 @@ impl PendingWrites {
             // The snapshot records what each write changed, but no previous values or read results.
             let command = decode_command(payload).ok();
             let rebuilt = command.and_then(|(_, command)| command.rebuild_response(recorded));
-            let response = rebuilt.map_or_else(
-                || {
-                    let text = "the write was applied, but its response is unknown: this member \
-                                installed a snapshot instead of the log entry";
-                    let error = Error::new(ErrorKind::Unavailable, text);
-                    Response::Failed(error.with_unknown_outcome())
-                },
-                Response::Applied,
-            );
+            let response = if let Some(rebuilt) = rebuilt {
+                Response::Applied(rebuilt)
+            } else {
+                let text = "the write was applied, but its response is unknown: this member \
+                            installed a snapshot instead of the log entry";
+                let error = Error::new(ErrorKind::Unavailable, text);
+                Response::Failed(error.with_unknown_outcome())
+            };
             completed.push((owner, response));
         }
         self.trim();
@@ -441,6 +459,7 @@ impl PendingWrites {
         self.window.get_mut(at)
     }
 
+    /// Removes the ended writes at the start of the window, and advances `base` past them.
     fn trim(&mut self) {
         while let Some(None) = self.window.front() {
             self.window.pop_front();

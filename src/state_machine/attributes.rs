@@ -25,7 +25,7 @@ const MAX_VALUE_BYTES: usize = 64 << 10;
 /// The maximum size of all attributes together.
 pub(super) const MAX_ATTRIBUTES_BYTES: usize = 4 << 20;
 
-/// What an attribute counts in addition to its key and its value.
+/// The bytes that count toward the size of an attribute in addition to its key and its value.
 const OVERHEAD_BYTES: usize = 64;
 
 /// The maximum number of changes in one command. No more attributes can exist.
@@ -142,22 +142,23 @@ pub fn check_attribute_changes(changes: &AttributeChanges) -> Result<()> {
             format!("too many attributes in one write: {count} (limit {MAX_CHANGED_ATTRIBUTES})");
         return Err(Error::new(ErrorKind::TooLarge, text));
     }
-    changes
-        .iter()
-        .try_for_each(|(key, value)| check_attribute(key, value.as_deref().unwrap_or(&[])))
+    for (key, value) in changes {
+        check_attribute(key, value.as_deref().unwrap_or(&[]))?;
+    }
+    Ok(())
 }
 
 fn check_attribute(key: &Bytes, value: &[u8]) -> Result<()> {
     KeyRange::key(key.clone()).check()?;
     let lengths = [("key", key.len(), MAX_KEY_BYTES), ("value", value.len(), MAX_VALUE_BYTES)];
-    match lengths.into_iter().find(|(_, len, limit)| len > limit) {
-        Some((part, len, limit)) => {
+    for (part, len, limit) in lengths {
+        if len > limit {
             let text =
                 format!("the {part} of an attribute is too long: {len} bytes (limit {limit})");
-            Err(Error::new(ErrorKind::TooLarge, text))
+            return Err(Error::new(ErrorKind::TooLarge, text));
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 #[cfg(test)]

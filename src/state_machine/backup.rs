@@ -57,8 +57,14 @@ pub struct BackupHead {
 impl BackupHead {
     /// Returns the head of a store at `revision`, without a compaction, leases or attributes.
     pub fn new(revision: Revision) -> Self {
-        let (applied, clock, leases, attributes) = Default::default();
-        Self { applied, revision, compacted: None, clock, leases, attributes }
+        Self {
+            applied: Index::default(),
+            revision,
+            compacted: None,
+            clock: Duration::ZERO,
+            leases: BTreeMap::new(),
+            attributes: BTreeMap::new(),
+        }
     }
 
     pub(super) fn of_state(
@@ -81,18 +87,22 @@ impl BackupHead {
     pub(crate) fn encode(&self, format: Format) -> Result<(SnapshotMetadata, Bytes)> {
         check_counter("index", self.applied.get())?;
         check_counter("revision", self.revision.get())?;
+
         let index = self.applied;
         let term = Term::new(1);
         let metadata = SnapshotMetadata { index, term, ..SnapshotMetadata::default() };
         let mut state = StateMachine::new(Genesis { format, metadata, ..Genesis::default() }).state;
+
         let now = u64::try_from(self.clock.as_millis()).ok().filter(|now| *now <= MAX_CLOCK_MS);
         let now = now.ok_or_else(|| {
             let clock = self.clock.as_millis();
             Error::invalid(format!("the clock is too high: {clock} ms (limit {MAX_CLOCK_MS})"))
         })?;
         let clock = LeaseClock { now, last_tick_term: term };
-        let leases = self.leases.iter().map(|(id, it)| Ok((*id, it.to_lease(*id, index, now)?)));
+        let leases =
+            self.leases.iter().map(|(id, lease)| Ok((*id, lease.to_lease(*id, index, now)?)));
         state.leases = LeaseTable::restore(clock, leases.collect::<Result<Vec<_>>>()?);
+
         state.attributes = self.attribute_table()?;
         let head = encode_head(&state, self.revision, self.compacted);
         Ok((state.metadata, head))

@@ -56,7 +56,9 @@ pub struct ClientWrite {
     pub origin: Index,
     pub sequence: u64,
     pub watermark: u64,
-    /// Whether this member has the whole response, and the window may record only a part of it.
+    /// Whether this member's response can contain data that the window does not record.
+    ///
+    /// False after a restore from a snapshot, which loses that data.
     pub returns_data: bool,
 }
 
@@ -92,20 +94,21 @@ impl ClientOrigins {
 
     /// Removes the least recently used origin.
     ///
-    /// A name that has half of all origins loses one of its own. So a client that restarts in a
-    /// loop cannot evict all others.
+    /// If the name `opener` already has half of all origins, one of these is removed. So a client
+    /// that restarts in a loop cannot evict the origins of all other clients.
     fn evict(&mut self, opener: &[u8]) {
-        let owned = self.by_id.values().filter(|it| it.name == opener).count();
+        let owned = self.by_id.values().filter(|origin| origin.name == opener).count();
         let half = self.by_id.len() / 2;
-        let candidates = self.iter().filter(|(_, it)| owned < half || it.name == opener);
-        let (oldest, _) = candidates.min_by_key(|(_, it)| it.last_use).expect("the table is full");
+        let candidates = self.iter().filter(|(_, origin)| owned < half || origin.name == opener);
+        let (oldest, _) =
+            candidates.min_by_key(|(_, origin)| origin.last_use).expect("the table is full");
         self.by_id.remove(&oldest);
     }
 
     /// Decides whether to apply the write in the entry at `index`.
     pub(super) fn admit(&mut self, stamp: &ClientStamp, index: Index) -> Execution {
-        let Some(origin) = self.by_id.get_mut(&stamp.origin).filter(|it| it.name == stamp.name)
-        else {
+        let found = self.by_id.get_mut(&stamp.origin);
+        let Some(origin) = found.filter(|origin| origin.name == stamp.name) else {
             return Execution::Skip(CommandResponse::Rejected(Rejection::OriginUnknown));
         };
         origin.last_use = index;

@@ -49,6 +49,6 @@ pub struct TickDemand {
     pub clock: LeaseClock,
     /// Whether there is a lease, or a job with a deadline.
     pub is_running: bool,
-    /// The time from which a tick has work to do.
+    /// The time of the lease clock at which the next lease expires or the next job is due.
     pub next_due: Option<u64>,
 }

@@ -51,7 +51,7 @@ pub enum Command {
     RaiseFormat {
         format: Format,
     },
-    /// Requests a change of the members (`member/change.rs`).
+    /// Requests a change of the members (`members/change.rs`).
     ChangeMembers(Box<MemberChange>),
     /// Ends the pending change of the members. Only the leader proposes it, directly to its own
     /// log.
@@ -70,8 +70,8 @@ pub enum Command {
         ttl: u64,
         /// The prefix that all keys of the lease must have. Empty for the whole store.
         scope: Bytes,
-        /// Ties the lease to the process of the sender (`processes.rs`). The number is the id of a
-        /// client. The origin identifies a member.
+        /// Ties the lease to the process of the sender (`processes.rs`). For a client, the number
+        /// is its id. For a member, the number is unused, because the origin identifies it.
         process: Option<u64>,
     },
     /// Deletes a lease and its keys.
@@ -329,7 +329,11 @@ impl Command {
             | Self::Claim(ClaimCommand { lease, .. })
             | Self::Revoke { lease, .. } => visit(*lease),
             Self::Txn(txn) => txn.for_each_lease(visit),
-            Self::Renew { leases, .. } => leases.iter().for_each(|(lease, _)| visit(*lease)),
+            Self::Renew { leases, .. } => {
+                for (lease, _) in leases {
+                    visit(*lease);
+                }
+            }
             Self::ExtendedPut(extended) => visit(extended.put.lease),
             Self::Job(_)
             | Self::Delete(_)
@@ -358,7 +362,10 @@ impl Command {
         }
     }
 
-    /// Returns whether the command can start a span that, unlike a TTL, cannot wait for a tick.
+    /// Returns whether the command must be postponed until the first tick of the term.
+    ///
+    /// Such a command computes a deadline from the lease clock at once. A grant or a renewal need
+    /// not wait, because its TTL can start at that tick.
     pub(super) fn needs_current_clock(&self) -> bool {
         self.changes_jobs() || matches!(self, Self::ProcessGone { .. })
     }
@@ -380,7 +387,7 @@ impl Command {
                 | [EXTENDED_PUT_TAG, 1..=u8::MAX, ..],
             ) => true,
             Some([TXN_TAG, ..]) => {
-                decode_command(payload.clone()).is_ok_and(|it| it.1.reads_clock())
+                decode_command(payload.clone()).is_ok_and(|(_, command)| command.reads_clock())
             }
             _ => false,
         }
@@ -391,7 +398,8 @@ impl Command {
     pub fn encoded_may_need_values(payload: &[u8]) -> bool {
         match payload.get(COMMAND_HEADER_BYTES..) {
             Some([TXN_TAG, ..]) => true,
-            // A put that keeps the value has an empty one, directly after its key.
+            // A put that keeps the current value has an empty value, so the length after its key is
+            // 0. A key length below 0x80 is encoded in one byte.
             Some([PUT_TAG, key_len @ ..0x80, rest @ ..]) => {
                 rest.get(usize::from(*key_len)) == Some(&0)
             }
@@ -400,7 +408,7 @@ impl Command {
         }
     }
 
-    /// Returns whether a payload other than a transaction can visit many keys.
+    /// Returns whether a payload is a deletion or a revocation, which can visit many keys.
     pub fn encoded_may_scan(payload: &[u8]) -> bool {
         matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(DELETE_TAG | REVOKE_TAG)))
     }
@@ -441,6 +449,7 @@ impl Command {
 
 /// Returns the sequence number that [`set_header`] has written, without decoding the payload.
 pub fn encoded_sequence(payload: &[u8]) -> u64 {
+    // The offset of the sequence in the header: see the module documentation.
     let bytes = payload.get(25..).and_then(|rest| rest.first_chunk());
     bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
@@ -489,6 +498,7 @@ pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction),
     if !FormatRange::READABLE.contains(format) {
         return Err(Malformed { what: "command format" });
     }
+
     let origin = Origin {
         node: NodeId::new(reader.u64("origin: node")?),
         incarnation: Incarnation::new(reader.u64("origin: incarnation")?),
@@ -499,6 +509,7 @@ pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction),
     if origin.node.get() == 0 || origin.watermark > origin.sequence {
         return Err(Malformed { what: "command origin" });
     }
+
     let body = reader.into_rest();
     #[cfg(any(test, feature = "internals"))]
     let body = crate::base::format::trial::command_body(body, format)?;
@@ -516,7 +527,9 @@ pub fn decode_request(body: Bytes) -> Result<(Command, Restriction), Malformed> 
 
 /// Decodes a copy of a payload from [`Command::encode`], whose header is not set yet.
 pub fn decode_unstamped(payload: &[u8]) -> Option<Command> {
-    Some(decode_request(Bytes::copy_from_slice(payload.get(COMMAND_HEADER_BYTES..)?)).ok()?.0)
+    let body = Bytes::copy_from_slice(payload.get(COMMAND_HEADER_BYTES..)?);
+    let (command, _) = decode_request(body).ok()?;
+    Some(command)
 }
 
 /// Decodes a command, and a restriction with up to `max_items` items.

@@ -3,8 +3,7 @@
 use super::attributes::attributes_full_error;
 use super::client_origins::CLIENT_WINDOW;
 use super::dedup::MAX_WINDOW;
-use super::lease::LeaseTerms;
-use super::lease::MAX_OWNER_BYTES;
+use super::lease::{LeaseTerms, MAX_OWNER_BYTES};
 use super::members::MemberRejection;
 use super::queue::{ClaimedJob, JobOutcome};
 use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
@@ -184,15 +183,6 @@ impl From<MemberRejection> for CommandResponse {
     }
 }
 
-fn fence_lost_error(token: Revision) -> Error {
-    Error::new(ErrorKind::Lost, format!("the key with token {token} is gone: acquire it again"))
-}
-
-fn queue_full_error(len: u64, limit: u64) -> Error {
-    let text = format!("the queue is full: {len} jobs (max_len is {limit}): retry later");
-    Error::new(ErrorKind::Overloaded, text)
-}
-
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
         let is_final = rejection.is_final();
@@ -244,8 +234,14 @@ impl From<Rejection> for Error {
                      {MAX_OWNER_BYTES}): revoke some first"
                 ),
             ),
-            Rejection::FenceLost(token) => fence_lost_error(token),
-            Rejection::QueueFull { len, limit } => queue_full_error(len, limit),
+            Rejection::FenceLost(token) => Self::new(
+                ErrorKind::Lost,
+                format!("the key with token {token} is gone: acquire it again"),
+            ),
+            Rejection::QueueFull { len, limit } => Self::new(
+                ErrorKind::Overloaded,
+                format!("the queue is full: {len} jobs (max_len is {limit}): retry later"),
+            ),
             Rejection::AttributesFull(bytes) => attributes_full_error(bytes),
             Rejection::AttributeChanged => Self::new(
                 ErrorKind::Conflict,

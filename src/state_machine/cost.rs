@@ -14,7 +14,7 @@ const CHANGE_COST: usize = KEY_COST * KEYS_PER_CHANGE;
 /// The cost of the work of one log entry: about 4 MB. A command that costs more is *large*.
 pub const STEP_COST: usize = MAX_CHANGES * KEYS_PER_CHANGE * KEY_COST;
 
-/// The least cost of a value or a range that can grow before the write is applied.
+/// The minimum cost of a kept value or of a range, because both can grow until the write applies.
 const UNKNOWN_COST: usize = 64 << 10;
 
 /// Comparing this many bytes costs as much as copying one.
@@ -41,7 +41,7 @@ pub fn write_cost(payload: &[u8], machine: &StateMachine) -> usize {
 
 /// Returns the cost of the conditions, and of the more expensive branch.
 ///
-/// Reads do not count: an entry leaves the large ones to the caller.
+/// Reads do not count, because an entry leaves large reads to the caller's thread.
 fn txn_cost(txn: &TxnCommand, mvcc: &Mvcc) -> usize {
     let op_cost = |op: &OpCommand| match op {
         OpCommand::Put(put) => CHANGE_COST + put_cost(put, mvcc),
@@ -52,7 +52,10 @@ fn txn_cost(txn: &TxnCommand, mvcc: &Mvcc) -> usize {
     };
     let branch_cost = |ops: &[OpCommand]| ops.iter().map(op_cost).fold(0, usize::saturating_add);
     let branch = branch_cost(&txn.success).max(branch_cost(&txn.failure));
-    txn.compares.iter().map(|it| compare_cost(it, mvcc)).fold(branch, usize::saturating_add)
+    txn.compares
+        .iter()
+        .map(|compare| compare_cost(compare, mvcc))
+        .fold(branch, usize::saturating_add)
 }
 
 fn put_cost(put: &PutCommand, mvcc: &Mvcc) -> usize {

@@ -79,8 +79,8 @@ pub(super) enum RecordedResponse {
         existed: bool,
     },
     MemberChanged(NodeId),
-    /// The lease, its TTL and the index of the grant. They would make every slot larger.
-    Granted(Box<(LeaseId, (u64, Index))>),
+    /// The grant is boxed, because its fields would make every slot larger.
+    Granted(Box<RecordedGrant>),
     Revoked {
         lease: LeaseId,
         revision: Revision,
@@ -99,6 +99,30 @@ pub(super) enum RecordedResponse {
     },
 }
 
+/// The fields of [`CommandResponse::Granted`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RecordedGrant {
+    lease: LeaseId,
+    ttl: u64,
+    granted_at: Index,
+}
+
+impl Encode for RecordedGrant {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.lease.encode_to(out);
+        self.ttl.encode_to(out);
+        self.granted_at.encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        Ok(Self {
+            lease: LeaseId::decode_from(reader, what)?,
+            ttl: u64::decode_from(reader, what)?,
+            granted_at: Index::decode_from(reader, what)?,
+        })
+    }
+}
+
 impl RecordedResponse {
     /// Returns the part to record, or `None` if a repeat needs no recorded response.
     fn from_response(response: &CommandResponse) -> Option<Self> {
@@ -114,7 +138,8 @@ impl RecordedResponse {
             CommandResponse::Claimed { revision, job: None } => {
                 Some(Self::NoJob { revision: *revision })
             }
-            // Without its job, the response would say that the queue was empty.
+            // The job is not recorded, and `Claimed` without a job would mean that the queue was
+            // empty. `Command::rebuild_response` treats `Deleted` for a claim as a lost response.
             CommandResponse::Claimed { revision, job: Some(_) } => {
                 Some(Self::Deleted { revision: *revision, count: 1 })
             }
@@ -126,8 +151,8 @@ impl RecordedResponse {
                 Some(Self::AttributeSet { existed: *existed })
             }
             CommandResponse::MemberChanged(id) => Some(Self::MemberChanged(*id)),
-            CommandResponse::Granted { lease, ttl, granted_at } => {
-                Some(Self::Granted(Box::new((*lease, (*ttl, *granted_at)))))
+            &CommandResponse::Granted { lease, ttl, granted_at } => {
+                Some(Self::Granted(Box::new(RecordedGrant { lease, ttl, granted_at })))
             }
             CommandResponse::OriginOpened(origin) => Some(Self::OriginOpened(*origin)),
             &CommandResponse::ExtendedPut { revision, written: false, .. } => {
@@ -169,7 +194,7 @@ impl RecordedResponse {
             Self::AttributeSet { existed } => CommandResponse::AttributeSet { existed },
             Self::MemberChanged(id) => CommandResponse::MemberChanged(id),
             Self::Granted(ref grant) => {
-                let (lease, (ttl, granted_at)) = **grant;
+                let RecordedGrant { lease, ttl, granted_at } = **grant;
                 CommandResponse::Granted { lease, ttl, granted_at }
             }
             Self::OriginOpened(origin) => CommandResponse::OriginOpened(origin),
@@ -260,6 +285,7 @@ impl<const MAX: usize> ResponseSlots<MAX> {
             self.slots.resize(index + 1, None);
         }
         self.slots[index] = Some(stored);
+        debug_assert!(self.is_valid(), "a window is within its limit, and ends with a response");
     }
 
     /// Returns the recorded response to a sequence.
@@ -376,11 +402,8 @@ impl DedupWindows {
         boot: BootId,
         sequence: u64,
     ) -> Option<CommandResponse> {
-        let window = self.by_node.get(&node).filter(|it| it.boot.count >= boot.count)?;
-        if window.boot != boot {
-            return Some(CommandResponse::Superseded);
-        }
-        if sequence < window.responses.base {
+        let window = self.by_node.get(&node).filter(|window| window.boot.count >= boot.count)?;
+        if window.boot != boot || sequence < window.responses.base {
             return Some(CommandResponse::Superseded);
         }
         window.responses.get(sequence)

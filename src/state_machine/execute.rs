@@ -23,6 +23,7 @@ pub(super) struct ProposalEntry<'a> {
 }
 
 impl ProposalEntry<'_> {
+    /// Grants a lease to the sender of the proposal, and ties it to the sender if `process` is set.
     fn grant(
         &self,
         leases: &mut LeaseTable,
@@ -62,6 +63,7 @@ impl StateMachine {
             // deduplication.
             return respond(self.tick(proposal.entry, advance)?);
         }
+
         if !self.state.windows.contains(origin) {
             // The first command from a data directory binds the directory to its member.
             if let Err(rejection) = self.state.members.bind(origin.node, origin.incarnation) {
@@ -72,26 +74,36 @@ impl StateMachine {
             Execution::Apply => {}
             Execution::Repeat(response) | Execution::Skip(response) => return respond(response),
         }
-        // Before the first tick of a term, the clock lacks time that has passed: a delay that began
-        // now would end early.
+
+        // Before the first tick of a term, the lease clock is behind the real time. A delay that
+        // began now would therefore end early.
         let is_early = || !self.state.leases.clock().is_current(proposal.entry.term);
         if (self.unfinished.is_some() && command.changes_store())
             || (command.needs_current_clock() && is_early())
         {
             return respond(CommandResponse::Postponed);
         }
+
+        let previous_revision = self.mvcc.revision();
         let (client, response) = self.execute_for_client(proposal, command)?;
+        debug_assert!(
+            self.mvcc.revision().get() <= previous_revision.get() + 1,
+            "a proposal creates at most one revision"
+        );
         self.state.windows.record(origin, &response);
         Ok(AppliedEntry { origin: Some(*origin), client, response })
     }
 
     /// Executes the command unless it is from a client whose origin does not admit it.
+    ///
+    /// Returns the write of the client, if its origin has accepted it, and the response.
     fn execute_for_client(
         &mut self,
         proposal: &ProposalEntry<'_>,
         command: Command,
     ) -> Result<(Option<ClientWrite>, CommandResponse)> {
-        // A repeated renewal is harmless. It must not wait for room in a window, or for an origin.
+        // A renewal bypasses the window of its client: repeating it is harmless, and it must
+        // succeed even if the window is full or the origin was evicted.
         let stamp = proposal.restriction.client.as_ref();
         let Some(stamp) = stamp.filter(|_| !matches!(command, Command::Renew { .. })) else {
             return Ok((None, self.execute(proposal, None, command)?));
@@ -110,6 +122,7 @@ impl StateMachine {
         }
     }
 
+    /// Checks the restriction of a new proposal, and then runs its command.
     fn execute(
         &mut self,
         proposal: &ProposalEntry<'_>,
@@ -121,17 +134,18 @@ impl StateMachine {
         if let Err(rejection) = restriction.check(&command, state, &mvcc.view(), examined) {
             return Ok(CommandResponse::Rejected(rejection));
         }
+
         let MachineState { leases, attributes, clients, .. } = state;
         match command {
             Command::Put(put) => Ok(put.apply(mvcc, leases)),
             Command::Delete(_) | Command::Txn(_) => self.start_proposal(proposal, client, command),
-            Command::Job(job) => Ok(match JobValidator::default().validate(&job, &mvcc.view()) {
-                Ok(()) => {
-                    let max_changes = self.limits.max_changes;
-                    CommandResponse::Job(self.change_jobs(max_changes, |step| step.run(&job, 0)))
+            Command::Job(job) => {
+                if let Err(rejection) = JobValidator::default().validate(&job, &mvcc.view()) {
+                    return Ok(CommandResponse::Rejected(rejection));
                 }
-                Err(rejection) => CommandResponse::Rejected(rejection),
-            }),
+                let outcome = self.change_jobs(self.limits.max_changes, |step| step.run(&job, 0));
+                Ok(CommandResponse::Job(outcome))
+            }
             Command::Claim(claim) => Ok(self.claim(&claim)),
             Command::Grant { lease, ttl, scope, process } => {
                 Ok(proposal.grant(leases, lease, ttl, &scope, process))
@@ -156,11 +170,13 @@ impl StateMachine {
                 self.start_proposal(proposal, client, command)
             }
             Command::Renew { leases: grants, scope } => {
-                let renewed = grants.into_iter().map(|(id, granted_at)| {
-                    leases.find_grant(id, granted_at, &scope).filter(|it| restriction.sees(it))?;
-                    leases.renew(id, entry.term)
-                });
-                Ok(CommandResponse::Renewed(renewed.collect()))
+                let mut renewed = Vec::with_capacity(grants.len());
+                for (id, granted_at) in grants {
+                    let grant = leases.find_grant(id, granted_at, &scope);
+                    let is_visible = grant.is_some_and(|lease| restriction.sees(lease));
+                    renewed.push(if is_visible { leases.renew(id, entry.term) } else { None });
+                }
+                Ok(CommandResponse::Renewed(renewed))
             }
             Command::OpenOrigin { name } => {
                 Ok(clients.open(&name, entry.index, self.limits.max_origins, examined))
@@ -187,11 +203,12 @@ impl StateMachine {
     }
 
     fn claim(&mut self, claim: &ClaimCommand) -> CommandResponse {
-        let claimed = self.change_jobs(0, |step| step.claim(claim));
-        claimed.map_or_else(CommandResponse::Rejected, |job| CommandResponse::Claimed {
-            revision: self.mvcc.revision(),
-            job: job.map(Box::new),
-        })
+        match self.change_jobs(0, |step| step.claim(claim)) {
+            Ok(job) => {
+                CommandResponse::Claimed { revision: self.mvcc.revision(), job: job.map(Box::new) }
+            }
+            Err(rejection) => CommandResponse::Rejected(rejection),
+        }
     }
 
     /// Changes jobs in one revision. Only deadlines and `Clear` stop at `max_changes`.
@@ -209,7 +226,7 @@ impl StateMachine {
 
     /// Advances the lease clock and deletes the leases that expire, each in its own revision.
     ///
-    /// The jobs whose deadlines have passed get the changes that the leases leave.
+    /// Then handles the jobs whose deadlines have passed, as far as the entry has changes left.
     ///
     /// The response does not contain a lease with too many keys for one entry. When a later entry
     /// has deleted this lease, its response is [`CommandResponse::Revoked`].
@@ -236,14 +253,15 @@ impl StateMachine {
         Ok(CommandResponse::Ticked { expired })
     }
 
+    /// Starts a proposed command that can take several entries.
     fn start_proposal(
         &mut self,
         ProposalEntry { entry, origin, .. }: &ProposalEntry<'_>,
         client: Option<ClientWrite>,
         command: Command,
     ) -> Result<CommandResponse> {
-        let with_responses =
-            client.is_some() || self.respond_to.is_none_or(|it| it == (origin.node, origin.boot));
+        let has_caller = self.respond_to.is_none_or(|own| own == (origin.node, origin.boot));
+        let with_responses = client.is_some() || has_caller;
         let command = LargeCommand::new(command, with_responses)
             .expect("`execute` passes only large commands");
         let source = CommandSource::Entry(entry.data.clone());
@@ -285,6 +303,7 @@ impl StateMachine {
         Ok(AppliedEntry { origin, client, response })
     }
 
+    /// Runs one step of a command, and stores the command as unfinished if work is left.
     fn run_step(
         &mut self,
         mut unfinished: UnfinishedCommand,
@@ -300,6 +319,7 @@ impl StateMachine {
         );
         let response = command.run(&mut step, jobs, &self.state.attributes, &mut self.values)?;
         self.examined += step.examined();
+
         if let Some(response) = response {
             step.finish();
             self.state.leases.pause_expiry(false);
@@ -308,6 +328,7 @@ impl StateMachine {
             }
             return Ok(response);
         }
+
         step.suspend();
         unfinished.progress.steps += 1;
         unfinished.progress.last_step = index;

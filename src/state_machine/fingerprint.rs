@@ -50,15 +50,18 @@ mod tests {
     #[test]
     fn each_part_of_the_state_changes_the_fingerprint() {
         let changes: [fn(&mut StateMachine); 5] = [
-            |it| it.state.format = it.state.format.next(),
-            |it| it.mvcc.skip_revisions(1).unwrap(),
-            |it| drop(it.mvcc.compact(Revision::new(2))),
-            |it| drop(it.state.attributes.apply(&[(Bytes::from("a"), Some(Bytes::new()))].into())),
-            |it| {
+            |machine| machine.state.format = machine.state.format.next(),
+            |machine| machine.mvcc.skip_revisions(1).unwrap(),
+            |machine| machine.mvcc.compact(Revision::new(2)).unwrap(),
+            |machine| {
+                let changes = [(Bytes::from("a"), Some(Bytes::new()))].into();
+                machine.state.attributes.apply(&changes);
+            },
+            |machine| {
                 let id = LeaseId::new(1);
                 let index = Index::new(1);
                 let term = Term::new(1);
-                it.state.leases.grant(id, index, 1, b"", b"", term).unwrap();
+                machine.state.leases.grant(id, index, 1, b"", b"", term).unwrap();
             },
         ];
         let unchanged = fingerprint_after(b"1", |_| {});

@@ -45,6 +45,7 @@ fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
 }
 
 impl PutCommand {
+    /// Returns whether the put writes anything other than a small holder key.
     fn is_data(&self) -> bool {
         self.key.len() + self.value.len() > MAX_HOLDER_BYTES
             || !is_holder_key(&self.key, self.lease)
@@ -73,7 +74,7 @@ impl Command {
         }
     }
 
-    /// Returns the lease, if all that the command can do is to end an entry or a claim of it.
+    /// Returns a lease if the command can only delete a holder key, or end a claim, of that lease.
     ///
     /// Such a command reveals nothing about a key that is not attached to the lease.
     pub fn released_lease(&self) -> Option<LeaseId> {
@@ -86,6 +87,7 @@ impl Command {
 }
 
 impl TxnCommand {
+    /// Recognizes the transaction that deletes one holder key if its lease and revision match.
     fn released_lease(&self) -> Option<LeaseId> {
         use CompareTarget::{CreateRevision, Lease, ModRevision};
 

@@ -78,7 +78,7 @@ pub const MAX_EXPIRED: usize = 1000;
 /// The maximum size of the leases of one owner. The quota does not count leases.
 pub const MAX_OWNER_BYTES: usize = 32 << 20;
 
-/// What a lease counts in addition to its scope and its owner.
+/// The bytes that count toward the size of a lease in addition to its scope and its owner.
 const LEASE_OVERHEAD_BYTES: usize = 256;
 
 /// The key of fresh leases in [`LeaseTable::by_expiry`]: after all others.
@@ -101,7 +101,7 @@ pub struct LeaseTable {
 /// A part of the list of leases.
 #[derive(Debug, Default)]
 pub struct LeasePage {
-    /// The ids, each after a number that orders the leases by expiry.
+    /// The expiry and the id of each lease. The expiry serves only to sort the leases.
     pub leases: Vec<(u64, LeaseId)>,
     /// The id after which the next page begins, or `None` if this is the last page.
     pub last: Option<LeaseId>,
@@ -252,9 +252,12 @@ impl LeaseTable {
     ///
     /// Returns `None` if no TTL has started, or while the deletion of expired leases is paused.
     pub fn next_expiry(&self) -> Option<u64> {
+        if self.is_expiry_paused {
+            return None;
+        }
         let first = self.by_expiry.first().filter(|(until, _)| *until != FRESH);
-        let ends = first.map(|(until, _)| until + 1).into_iter().chain(self.processes.next_end());
-        ends.min().filter(|_| !self.is_expiry_paused)
+        let expiry = first.map(|(until, _)| until + 1);
+        expiry.into_iter().chain(self.processes.next_end()).min()
     }
 
     /// Returns the milliseconds that the lease had left at the last tick.
@@ -270,8 +273,10 @@ impl LeaseTable {
         while let Some((FRESH, id)) = self.by_expiry.last().copied() {
             self.start_ttl(id, term);
         }
+
         let expired = self.by_expiry.iter().take_while(|(until, _)| *until < self.clock.now);
         let ended = self.processes.ended_leases(self.clock.now);
+        // The leases of ended processes that have also expired are in `expired` already.
         let ended = ended.filter(|id| self.is_alive(&self.by_id[id]));
         let mut to_delete = Vec::new();
         let mut keys = 0;
@@ -323,7 +328,9 @@ impl LeaseTable {
 
     /// Restarts the TTL of a lease. Returns `None` if the lease does not exist or has expired.
     pub(super) fn renew(&mut self, id: LeaseId, term: Term) -> Option<LeaseTerms> {
-        self.get(id).filter(|lease| self.is_alive(lease))?;
+        if !self.is_alive(self.get(id)?) {
+            return None;
+        }
         let is_tied = self.processes.is_tied(id);
         let Lease { ttl, granted_at, scope, .. } = self.start_ttl(id, term);
         Some(LeaseTerms { ttl: *ttl, granted_at: *granted_at, scope: scope.clone(), is_tied })
@@ -394,8 +401,10 @@ impl LeaseTable {
     /// Attaches a restored key. Returns false if there is no such lease, or the key is not in its
     /// scope.
     pub(super) fn attach(&mut self, key: &[u8], id: LeaseId) -> bool {
-        let lease = self.by_id.get_mut(&id).filter(|lease| lease.covers(key));
-        lease.is_some_and(|lease| lease.keys.insert(key.into()))
+        match self.by_id.get_mut(&id) {
+            Some(lease) if lease.covers(key) => lease.keys.insert(key.into()),
+            _ => false,
+        }
     }
 
     /// Attaches a key to the `lease` of its latest put. `before` is the previous version.
@@ -469,7 +478,7 @@ fn generated_id(number: u64) -> u64 {
     GENERATED_ID_BIT | mixed(first ^ (first >> 31))
 }
 
-/// Set in every generated id. It is the highest bit, so this is also the lowest generated id.
+/// The highest bit that is set in every generated id. No generated id is lower than this number.
 const GENERATED_ID_BIT: u64 = 1 << 62;
 
 impl Lease {

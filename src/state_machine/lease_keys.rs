@@ -14,7 +14,8 @@ use crate::mvcc::{KeyValue, RevisionPin};
 pub enum LeaseKeys {
     /// The keys in order.
     Listed(Vec<Bytes>),
-    /// The lease has too many keys to copy in the event loop. The caller searches this state.
+    /// The lease has too many keys to copy in the event loop. The caller finds them in this pinned
+    /// revision.
     Pinned(RevisionPin),
 }
 
@@ -35,6 +36,7 @@ impl StateMachine {
         if lease.keys().len() + detached.map_or(0, <[_]>::len) > max_keys {
             return self.reader().pin(None).map(LeaseKeys::Pinned);
         }
+
         let Some(detached) = detached else {
             return Ok(LeaseKeys::Listed(lease.keys().map(Bytes::copy_from_slice).collect()));
         };

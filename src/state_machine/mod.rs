@@ -42,14 +42,14 @@
 //! 2. A proposal is applied at most once, and creates at most one revision. The exception is a
 //!    tick, which advances the clock of the leases: it creates one revision for each expired lease
 //!    that has keys, and one for the jobs whose deadlines have passed.
-//! 3. A member is permanently bound to one data directory (`member.rs`). A random id, the
+//! 3. A member is permanently bound to one data directory (`members/mod.rs`). A random id, the
 //!    incarnation, identifies the directory. Proposals from another directory under the same member
 //!    id are rejected.
 //! 4. A dedup window exists only for a member, and only for the incarnation that it is bound to.
 //! 5. If a live key names a lease, the lease exists and the key is attached to it (`lease.rs`).
 //! 6. A state snapshot contains everything that a later `apply` depends on (`state_snapshot.rs`).
-//! 7. An entry makes at most [`MAX_CHANGES`] changes to the store, and those that complete the
-//!    transition of a job. It examines a limited number of keys.
+//! 7. An entry makes at most [`MAX_CHANGES`] changes to the store, plus those that complete the
+//!    transition of a job. An entry examines a limited number of keys.
 //! 8. A write of a client is applied at most once, whichever members propose it
 //!    (`client_origins.rs`). The exception is a renewal of leases.
 //!
@@ -143,7 +143,7 @@ use unfinished::{CommandProgress, UnfinishedCommand};
 /// second, that many entries take 115 days.
 pub const RESTORE_BUMP: u64 = 1_000_000_000_000;
 
-/// The initial state of a new cluster. By default, that of a member that has no state yet.
+/// The initial state of a new cluster. The default is for a member that has no state yet.
 #[derive(Clone, Debug, Default)]
 pub struct Genesis {
     pub format: Format,
@@ -200,9 +200,10 @@ pub struct StateMachine {
     /// The number of keys that the last entry has examined on this member.
     examined: usize,
     attributes_version: AttributesVersion,
-    /// What the next entry knows and needs of the values on disk.
+    /// The values on disk that the next entry needs, and the results of comparing those read so
+    /// far.
     values: StubValues,
-    /// Whether the next entry has got values, which must stay in memory until it is applied.
+    /// Whether values were provided for the next entry. No value is evicted until it is applied.
     keeps_values: bool,
 }
 
@@ -252,18 +253,16 @@ impl StateMachine {
     /// Creates the initial state: an empty store at revision 1.
     pub fn new(genesis: Genesis) -> Self {
         let members = Membership::from_genesis(&genesis);
-        let windows = DedupWindows::default();
         let Genesis { format, cluster, metadata, .. } = genesis;
-        let (leases, attributes, clients) = Default::default();
         let state = MachineState {
             format,
             cluster,
             metadata,
             members,
-            windows,
-            leases,
-            attributes,
-            clients,
+            windows: DedupWindows::default(),
+            leases: LeaseTable::default(),
+            attributes: AttributeTable::default(),
+            clients: ClientOrigins::default(),
         };
         Self::from_parts(state, Mvcc::new())
     }
@@ -290,7 +289,7 @@ impl StateMachine {
 
     /// Makes `apply` skip the reads and responses of transactions from all other nodes and boots.
     ///
-    /// Those of clients are never skipped.
+    /// The transactions of clients are never skipped.
     pub fn respond_only_to(&mut self, node: NodeId, boot: BootId) {
         self.respond_to = Some((node, boot));
     }
@@ -370,9 +369,13 @@ impl StateMachine {
             match decode_committed(entry, self.state.format)? {
                 (_, Command::Continue, _) => self.continue_command(entry.index)?,
                 (_, Command::CheckState, _) => AppliedEntry::new(None, CommandResponse::Empty),
-                (_, Command::FinishChange { requested_at, refusal, secret }, _) => {
-                    self.finish_change(requested_at, refusal.map(|it| *it), secret, entry.index)
-                }
+                (_, Command::FinishChange { requested_at, refusal, secret }, _) => self
+                    .finish_change(
+                        requested_at,
+                        refusal.map(|refusal| *refusal),
+                        secret,
+                        entry.index,
+                    ),
                 (origin, command, restriction) => {
                     self.execute_once(&ProposalEntry { entry, origin, restriction }, command)?
                 }
@@ -421,7 +424,8 @@ impl StateMachine {
     /// Freeing the old state takes time, so drop it on a thread that no caller waits for.
     pub fn replace(&mut self, other: Self) -> Self {
         self.attributes_version.increase();
-        (self.values, self.keeps_values) = Default::default();
+        self.values = StubValues::default();
+        self.keeps_values = false;
         let state = std::mem::replace(&mut self.state, other.state);
         Self {
             jobs: std::mem::replace(&mut self.jobs, other.jobs),
@@ -465,12 +469,13 @@ impl StateMachine {
         &mut self.jobs
     }
 
+    /// Returns what the leader needs to know to decide when it proposes the next tick.
     pub fn tick_demand(&self) -> TickDemand {
         let leases = &self.state.leases;
         let deadline = self.jobs.first_deadline();
         // A tick changes no job while a command is unfinished.
         let job_due =
-            deadline.filter(|_| self.unfinished.is_none()).map(|it| it.0.saturating_add(1));
+            deadline.filter(|_| self.unfinished.is_none()).map(|(at, _)| at.saturating_add(1));
         TickDemand {
             clock: leases.clock(),
             is_running: !leases.is_empty() || deadline.is_some(),
@@ -572,7 +577,9 @@ impl StateMachine {
     }
 }
 
-/// Decodes the command of an entry. One that was proposed before a raise has an older format.
+/// Decodes the command of an entry, and fails if its format is newer than that of the cluster.
+///
+/// An older format is valid, because the command may have been proposed before the last raise.
 fn decode_committed(entry: &Entry, format: Format) -> Result<(Origin, Command, Restriction)> {
     if let Some(found) = encoded_format(&entry.data).filter(|found| *found > format) {
         let text = format!("the command in log entry {} has format {found}", entry.index);

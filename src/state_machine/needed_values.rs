@@ -20,6 +20,7 @@ impl StateMachine {
         if !(self.mvcc.may_have_stubs() && may_need()) {
             return Vec::new();
         }
+
         self.values.start_trial();
         // `apply` reports an entry that cannot be decoded.
         let Ok((_, command)) = decode_command(entry.data.clone()) else { return Vec::new() };
@@ -57,12 +58,12 @@ impl StateMachine {
         }
     }
 
-    /// Evicts values, like [`Mvcc::evict`], unless a command may still need those in memory.
+    /// Evicts values, like [`Mvcc::evict`], unless a command may still need them in memory.
     pub fn evict(&mut self, budget: u64, work: usize) -> bool {
         self.unfinished.is_none() && !self.keeps_values && self.mvcc.evict(budget, work)
     }
 
-    /// Frees garbage and evicts values, if a member that opens has accumulated too many.
+    /// Frees garbage and evicts values, if they take too much memory while a member opens.
     ///
     /// Freeing a record takes longer than applying an entry, so the node frees the rest later.
     pub fn limit_memory(&mut self, value_budget: u64) {
@@ -75,8 +76,11 @@ impl StateMachine {
                 oldest_watched: None,
                 defragments: true,
             };
-            while self.mvcc.garbage_bytes() > MAX_GARBAGE_BYTES / 2 && self.collect_garbage(limits)
-            {
+            while self.mvcc.garbage_bytes() > MAX_GARBAGE_BYTES / 2 {
+                let has_more = self.collect_garbage(limits);
+                if !has_more {
+                    break;
+                }
             }
         }
         while self.evict(value_budget.saturating_add(MAX_GARBAGE_BYTES), STEP_KEYS) {}
@@ -88,6 +92,7 @@ impl StateMachine {
     }
 }
 
+/// Passes values that were read to the waiting transaction, and reloads those that puts keep.
 pub(super) fn provide(values: &mut StubValues, mvcc: &mut Mvcc, whole: Vec<KeyValue>) {
     for kept in values.provide(whole) {
         mvcc.reload(kept.record().as_bytes());
@@ -97,7 +102,8 @@ pub(super) fn provide(values: &mut StubValues, mvcc: &mut Mvcc, whole: Vec<KeyVa
 /// Reads the values of stubs. Blocks.
 pub(super) fn read_whole(mvcc: &Mvcc, mut stubs: Vec<KeyValue>) -> Result<Vec<KeyValue>> {
     let files = mvcc.files().ok_or_else(|| Error::corrupt("the store has no history files"))?;
-    mvcc.reader().fill(&*files, &mut stubs).map(|()| stubs)
+    mvcc.reader().fill(&*files, &mut stubs)?;
+    Ok(stubs)
 }
 
 impl Command {

@@ -95,7 +95,7 @@ impl ProcessTable {
 
     /// Ends the leases of a process at `ends_at`, unless it has been on a newer link.
     pub(super) fn on_gone(&mut self, process: &LeaseProcess, link: u64, ends_at: u64) {
-        if let Some(record) = self.by_id.get_mut(process).filter(|it| it.link <= link) {
+        if let Some(record) = self.by_id.get_mut(process).filter(|record| record.link <= link) {
             record.link = link;
             let ends_at = record.ends_at.map_or(ends_at, |earlier| earlier.min(ends_at));
             self.set_end(process, Some(ends_at));
@@ -104,7 +104,7 @@ impl ProcessTable {
 
     /// Voids the reports about older links.
     pub(super) fn on_connected(&mut self, process: &LeaseProcess, link: u64) {
-        if let Some(record) = self.by_id.get_mut(process).filter(|it| it.link < link) {
+        if let Some(record) = self.by_id.get_mut(process).filter(|record| record.link < link) {
             record.link = link;
             self.set_end(process, None);
         }
@@ -113,8 +113,11 @@ impl ProcessTable {
     /// Ends the leases of the other boots of a member. They can no longer write.
     pub(super) fn on_boot(&mut self, node: NodeId, boot: BootId) {
         let [first, last] = [0, u64::MAX].map(|boot| LeaseProcess::Member { node, boot });
-        let boots: Vec<_> = self.by_id.range(first..=last).map(|(it, _)| it.clone()).collect();
-        for process in boots.iter().filter(|it| **it != LeaseProcess::of_member(node, boot)) {
+        let boots: Vec<_> =
+            self.by_id.range(first..=last).map(|(process, _)| process.clone()).collect();
+        for process in
+            boots.iter().filter(|process| **process != LeaseProcess::of_member(node, boot))
+        {
             self.set_end(process, Some(0));
         }
     }
@@ -124,7 +127,9 @@ impl ProcessTable {
         if let Some(old) = std::mem::replace(&mut record.ends_at, ends_at) {
             self.gone.remove(&(old, process.clone()));
         }
-        self.gone.extend(ends_at.map(|at| (at, process.detached())));
+        if let Some(at) = ends_at {
+            self.gone.insert((at, process.detached()));
+        }
     }
 
     /// Returns the time of the lease clock at which the next process ends.

@@ -145,7 +145,7 @@ impl<'a> ReservedKey<'a> {
         let kind = parts.next()?;
         let name = parts.next()?;
         let rest = parts.next()?;
-        let kind = *ReservedKind::ALL.iter().find(|it| it.name() == kind)?;
+        let kind = *ReservedKind::ALL.iter().find(|known| known.name() == kind)?;
         Some(Self {
             scope: &key[..prefix_len - RESERVED_MARKER.len()],
             kind,

@@ -137,20 +137,22 @@ fn decode_variant(
     Ok(match tag {
         1 => CommandResponse::Empty,
         2 => CommandResponse::Put { revision: field(from)?, prev: field(from)? },
-        3 => {
-            let (revision, count) = field(from)?;
-            CommandResponse::Deleted { revision, count, prev: field(from)? }
-        }
+        3 => CommandResponse::Deleted {
+            revision: field(from)?,
+            count: field(from)?,
+            prev: field(from)?,
+        },
         4 => CommandResponse::Txn(field(from)?),
         5 => CommandResponse::Claimed { revision: field(from)?, job: field(from)? },
         6 => CommandResponse::Compacted { revision: field(from)? },
         7 => CommandResponse::Announced,
         8 => CommandResponse::AttributeSet { existed: field(from)? },
         9 => CommandResponse::MemberChanged(field(from)?),
-        10 => {
-            let (lease, ttl) = field(from)?;
-            CommandResponse::Granted { lease, ttl, granted_at: field(from)? }
-        }
+        10 => CommandResponse::Granted {
+            lease: field(from)?,
+            ttl: field(from)?,
+            granted_at: field(from)?,
+        },
         11 => CommandResponse::Revoked { lease: field(from)?, revision: field(from)? },
         12 => CommandResponse::Renewed(field(from)?),
         13 => CommandResponse::Ticked { expired: field(from)? },
@@ -159,10 +161,12 @@ fn decode_variant(
         16 => CommandResponse::Postponed,
         17 => CommandResponse::Superseded,
         19 => CommandResponse::OriginOpened(field(from)?),
-        20 => {
-            let ((revision, prev), (written, granted)) = field(from)?;
-            CommandResponse::ExtendedPut { revision, prev, written, granted }
-        }
+        20 => CommandResponse::ExtendedPut {
+            revision: field(from)?,
+            prev: field(from)?,
+            written: field(from)?,
+            granted: field(from)?,
+        },
         21 => CommandResponse::Job(field(from)?),
         _ => return Err(Malformed { what }),
     })
@@ -170,7 +174,8 @@ fn decode_variant(
 
 impl Encode for TxnCommandResponse {
     fn encode_to(&self, out: &mut impl ByteWriter) {
-        (self.revision, self.succeeded).encode_to(out);
+        self.revision.encode_to(out);
+        self.succeeded.encode_to(out);
         self.responses.encode_to(out);
     }
 
@@ -181,8 +186,8 @@ impl Encode for TxnCommandResponse {
     }
 }
 
-/// Complete the deferred reads before encoding. They refer to the memory of this member, so they
-/// get a tag that decoding rejects.
+/// The caller must complete the deferred reads before encoding. A deferred read refers to the
+/// memory of this member, so it gets a tag that decoding rejects.
 impl Encode for OpCommandResponse {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         match self {

@@ -11,6 +11,11 @@
 //!
 //! They are checked after deduplication, so a repeat gets the first response even if a condition no
 //! longer holds. A command with several steps is checked once, before the first step.
+//!
+//! A fence is a restriction too. `encode_command` appends the fences of a handle, so a new kind of
+//! command is fenced unless its author decides otherwise. The clients of etcd instead wrap each
+//! write in a transaction that compares the key, but a revocation, a compaction and a claim cannot
+//! be part of a transaction.
 
 use std::collections::BTreeSet;
 
@@ -90,12 +95,14 @@ impl Restriction {
 
     /// Returns the owner of the leases that the command grants. It is empty for a member.
     pub(super) fn client_name(&self) -> &[u8] {
-        self.client.as_ref().map_or(&[], |it| &it.name)
+        self.client.as_ref().map_or(&[], |client| &client.name)
     }
 
     /// Returns whether the lease exists for the sender of the command.
     pub(super) fn sees(&self, lease: &Lease) -> bool {
-        self.client.as_ref().is_none_or(|it| it.owns_all_leases || lease.is_owned_by(&it.name))
+        self.client
+            .as_ref()
+            .is_none_or(|client| client.owns_all_leases || lease.is_owned_by(&client.name))
     }
 
     /// Checks fences, attributes, and the leases in all branches. Adds the cost to `examined`.
@@ -112,13 +119,17 @@ impl Restriction {
                 return Err(Rejection::FenceLost(fence.create_revision));
             }
         }
+
         let released = self.client.as_ref().and_then(|_| command.released_lease());
-        // A release skips the check of the access, so check the owner of the lease here.
+        // A member proposes the release of a holder key without checking the client's access to
+        // that key. So check here that the client may use the lease.
         if let Some(id) = released
             && state.leases.get(id).is_some_and(|lease| !self.sees(lease))
         {
             return Err(Rejection::LeaseNotFound(id));
         }
+
+        // A client may always give up what it holds, even if the required attributes have changed.
         let given_up =
             if let Command::Revoke { lease, .. } = command { Some(*lease) } else { released };
         let is_own = self.client.as_ref().zip(given_up).is_some_and(|(client, id)| {
@@ -130,7 +141,10 @@ impl Restriction {
         if !is_own && self.attributes.iter().any(has_changed) {
             return Err(Rejection::AttributeChanged);
         }
-        if self.lease_keys.is_none() && self.client.as_ref().is_none_or(|it| it.owns_all_leases) {
+
+        if self.lease_keys.is_none()
+            && self.client.as_ref().is_none_or(|client| client.owns_all_leases)
+        {
             return Ok(());
         }
         let mut used = BTreeSet::new();

@@ -83,8 +83,10 @@ impl StateSnapshot {
         Self::from_parts(machine, members, windows, clients, unfinished)
     }
 
-    /// Takes a snapshot for a backup. It lacks what lets a node prove that it was a member, the
-    /// dedup windows of members and clients, and an unfinished command.
+    /// Takes a snapshot for a backup.
+    ///
+    /// It omits the secrets and incarnations with which a node proves that it was a member. It also
+    /// omits the dedup windows of members and clients, and an unfinished command.
     pub fn for_backup(machine: &StateMachine) -> Self {
         let members = machine.state.members.without_secrets();
         Self::from_parts(
@@ -288,12 +290,14 @@ pub(super) fn restore(
         )));
     }
     check_consistency(&state)?;
+
     let mvcc = match source {
         #[cfg(any(test, feature = "internals"))]
         RecordSource::Whole => Mvcc::restore(compacted, revision, records)?,
         RecordSource::Stubs => {
             let mut pages = RecordPages::default();
-            Mvcc::restore(compacted, revision, records.map(|it| Ok(pages.copy_as_stub(&it?))))?
+            let stubs = records.map(|record| Ok(pages.copy_as_stub(&record?)));
+            Mvcc::restore(compacted, revision, stubs)?
         }
         RecordSource::Store(mvcc) => {
             let has_records = records.next().transpose()?.is_some();
@@ -303,6 +307,7 @@ pub(super) fn restore(
             *mvcc
         }
     };
+
     let jobs = derive_indexes(&mvcc, &mut state.leases)?;
     let mut machine = StateMachine { jobs, ..StateMachine::from_parts(state, mvcc) };
     if let Some(progress) = unfinished {
@@ -318,7 +323,9 @@ fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
     let is_job = |key: &[u8]| matches!(JobKey::parse(key), Some((_, JobPart::State(_))));
     let is_indexed = |record: &Record| record.lease().get() != 0 || is_job(record.key());
     mvcc.for_each_live(is_indexed, |kv| {
-        is_consistent &= kv.lease().get() == 0 || leases.attach(kv.key(), kv.lease());
+        if kv.lease().get() != 0 {
+            is_consistent &= leases.attach(kv.key(), kv.lease());
+        }
         jobs.add_restored(&kv);
     });
     let cause = "a key names a lease that does not exist or has another scope";
@@ -333,12 +340,16 @@ fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
     let fields = reader.into_rest();
     #[cfg(any(test, feature = "internals"))]
     let fields = crate::base::format::trial::convert_head(fields, format);
+
     let mut reader = ByteReader::new(fields);
     let (state, (revision, compacted)) =
         Encode::decode_from(&mut reader, "head").map_err(malformed)?;
     let state = MachineState { format, ..state };
-    let unfinished = (reader.remaining() > 0).then(|| decode_all(reader, "unfinished command"));
-    let unfinished = unfinished.transpose().map_err(malformed)?;
+    let unfinished = if reader.remaining() > 0 {
+        Some(decode_all(reader, "unfinished command").map_err(malformed)?)
+    } else {
+        None
+    };
     Ok(SnapshotHead { state, revision, compacted, unfinished })
 }
 

@@ -56,8 +56,8 @@ struct Proposal {
 }
 
 fn origin(node: u64, boot: u64, sequence: u64, watermark: u64) -> Origin {
-    let (node, incarnation) = (NodeId::new(node), Incarnation::new(node * 11));
-    Origin { node, incarnation, boot: BootId::new(boot), sequence, watermark }
+    let incarnation = Incarnation::new(node * 11);
+    Origin { node: NodeId::new(node), incarnation, boot: BootId::new(boot), sequence, watermark }
 }
 
 fn entry(machine: &StateMachine, proposal: &Proposal) -> Entry {
@@ -305,7 +305,8 @@ proptest! {
             with_gc.collect_garbage(GcLimits {
                 work: work + 1,
                 max_pinned_revisions: 0,
-                oldest_watched: None, defragments: true
+                oldest_watched: None,
+                defragments: true,
             });
             prop_assert_eq!(to_bytes(&without_gc), to_bytes(&with_gc));
             prop_assert_eq!(restored(&without_gc.snapshot()).hash(), with_gc.hash());
@@ -320,7 +321,9 @@ proptest! {
         bit: prop::sample::Index,
     ) {
         let mut machine = ticked_machine();
-        log.iter().for_each(|proposal| drop(apply(&mut machine, proposal)));
+        for proposal in &log {
+            apply(&mut machine, proposal);
+        }
         let good = to_bytes(&machine);
         let restore = |parts: &[&[u8]]| {
             let bytes = parts.iter().map(|part| Bytes::copy_from_slice(part));

@@ -123,6 +123,14 @@ pub(super) struct ChangeStep<'a> {
     is_repeated: bool,
 }
 
+/// The result of [`ChangeStep::delete`].
+pub(super) struct DeletedKeys {
+    /// The previous versions of the deleted keys, in order.
+    pub(super) before: Vec<KeyValue>,
+    /// Whether no live key is left in the range. If false, the entry can make no more changes.
+    pub(super) is_complete: bool,
+}
+
 impl StateMachine {
     /// Repeats the steps of the command that was unfinished when a state snapshot was taken.
     ///
@@ -132,13 +140,14 @@ impl StateMachine {
             Error::corrupt(format!("the state snapshot has an invalid unfinished command: {cause}"))
         };
         let max_changes = usize::try_from(progress.max_changes).ok();
-        let max_changes = max_changes.filter(|it| (1..=MAX_CHANGES).contains(it));
+        let max_changes = max_changes.filter(|count| (1..=MAX_CHANGES).contains(count));
         let max_changes = max_changes.ok_or_else(|| {
             invalid(&format!(
                 "{} changes in a step (limit 1 to {MAX_CHANGES})",
                 progress.max_changes
             ))
         })?;
+
         let (origin, client, mut command) = match &progress.source {
             CommandSource::ExpiredLease(lease) => {
                 (None, None, LargeCommand::EndLease { lease: *lease, has_expired: true })
@@ -148,12 +157,14 @@ impl StateMachine {
                     .map_err(|error| invalid(&format!("malformed {}", error.what)))?;
                 let command = LargeCommand::new(command, false)
                     .ok_or_else(|| invalid("a command of this kind always takes one step"))?;
-                (Some(origin), restriction.client.map(|it| ClientWrite::new(&it, false)), command)
+                let client = restriction.client.map(|stamp| ClientWrite::new(&stamp, false));
+                (Some(origin), client, command)
             }
         };
         if progress.began_at > self.state.leases.clock().now {
             return Err(invalid("it begins in the future"));
         }
+
         let mut detached = Vec::new();
         for repeated in 0..progress.steps {
             self.read_step_values(&command, max_changes)?;
@@ -230,10 +241,11 @@ impl LargeCommand {
         match self {
             Self::Delete(delete, progress) => {
                 let is_complete = delete.run(step, progress);
-                Ok(is_complete.then(|| {
-                    let DeleteProgress { count, prev, .. } = std::mem::take(progress);
-                    CommandResponse::Deleted { revision: step.revision(), count, prev }
-                }))
+                if !is_complete {
+                    return Ok(None);
+                }
+                let DeleteProgress { count, prev, .. } = std::mem::take(progress);
+                Ok(Some(CommandResponse::Deleted { revision: step.revision(), count, prev }))
             }
             Self::Txn(txn) => txn.run(step, jobs, attributes, values),
             &mut Self::EndLease { lease, has_expired } => {
@@ -257,14 +269,12 @@ impl<'a> ChangeStep<'a> {
         detached: &'a mut Vec<KeyValue>,
         max_changes: usize,
     ) -> Self {
-        let write = mvcc.begin();
-        let left = max_changes;
         let max_keys = max_changes * KEYS_PER_CHANGE;
         Self {
-            write,
+            write: mvcc.begin(),
             leases,
             detached,
-            left,
+            left: max_changes,
             max_keys,
             keys_left: max_keys,
             reads_left: max_keys,
@@ -347,10 +357,8 @@ impl<'a> ChangeStep<'a> {
         before
     }
 
-    /// Deletes live keys of a range in order, and returns their previous versions.
-    ///
-    /// The flag is true if no live key is left. If it is false, the entry can make no more changes.
-    pub(super) fn delete(&mut self, range: &KeyRange) -> (Vec<KeyValue>, bool) {
+    /// Deletes live keys of a range in order, as many as the entry has changes left.
+    pub(super) fn delete(&mut self, range: &KeyRange) -> DeletedKeys {
         let (before, is_complete) = if range.single().is_some() {
             (self.write.delete(range), true)
         } else {
@@ -363,7 +371,7 @@ impl<'a> ChangeStep<'a> {
             self.leases.detach(Some(before));
             self.detached.push(before.clone());
         }
-        (before, is_complete)
+        DeletedKeys { before, is_complete }
     }
 
     /// Ends the command: its changes become visible with the next [`Mvcc::publish`].

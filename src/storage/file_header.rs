@@ -15,7 +15,9 @@ use crate::error::Result;
 
 pub(super) type Magic = [u8; 8];
 
-/// The format of the next files of a member: that of its newest snapshot. Clones share it.
+/// The format in which a member writes new files: the format of its newest snapshot.
+///
+/// Clones share the value.
 #[derive(Clone, Debug, Default)]
 pub struct DirFormat(Arc<Mutex<Format>>);
 

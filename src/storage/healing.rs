@@ -8,9 +8,9 @@
 //! | `<file>.aside-<cluster>` | a file of the log, the state or the identity that was set aside |
 //! | `data/setting-aside-<cluster>` | the renaming is incomplete, and the next open finishes it |
 //!
-//! Files are renamed in their own directories, because the log may be on another disk. One set is
-//! kept for each cluster: a newer set replaces the older one, and a quorum of that cluster has all
-//! committed entries of both.
+//! Files are renamed in their own directories, because the log may be on another disk. One set of
+//! files is kept for each cluster. A newer set may replace the older set, because a quorum of that
+//! cluster has all committed entries of both.
 
 use std::path::Path;
 
@@ -56,10 +56,11 @@ impl LockedDirs {
         self.has_mark(HEALED_FILE)
     }
 
-    /// Renames all data, which is that of `cluster`. The directories then count as empty.
+    /// Renames all data files to `*.aside-<cluster>`. The directories then count as empty.
     pub fn set_aside(&self, cluster: ClusterId) -> Result<()> {
         self.snapshots.history().close_files();
-        // A second attempt must not remove what the first one has set aside.
+        // Finish an interrupted attempt first. Otherwise the removal below would delete the files
+        // that the attempt has already set aside.
         self.finish_setting_aside()?;
         match self.identity() {
             Ok(None) => return Ok(()),
@@ -84,15 +85,18 @@ impl LockedDirs {
             let size = |name| self.vfs.open(&dir.join(name), OpenMode::Read).ok()?.size().ok();
             bytes += names.iter().filter_map(size).sum::<u64>();
             let pattern = dir.join(format!("*{}", aside_suffix("*"))).display().to_string();
-            patterns.extend((!names.is_empty()).then_some(pattern));
+            if !names.is_empty() {
+                patterns.push(pattern);
+            }
         }
         (patterns, bytes)
     }
 
-    /// Lets the directories count as empty. Only for a member that has never had a state.
+    /// Makes the directories count as empty. Use this only if the member has never had a state.
     pub fn discard(&self) -> Result<()> {
         let Some(mut found) = self.identity()? else { return Ok(()) };
-        // First, because nothing completes this step after a crash.
+        // Remove the spare segments before resetting the boot count: after a crash, no later step
+        // would remove them, and the new log must not reuse them.
         self.remove_where(&self.options.wal_dir, is_spare)?;
         found.owner.boot = 0;
         identity::write(&*self.vfs, &self.options.data_dir, &found)
@@ -131,7 +135,7 @@ impl LockedDirs {
         for path in names.iter().filter(|name| is_selected(name)).map(|name| dir.join(name)) {
             self.vfs.remove(&path).map_err(io_context("remove", &path))?;
         }
-        // A damaged directory may lack its snapshots.
+        // The directory may not exist, for example if the snapshots are lost. A sync would fail.
         if names.is_empty() {
             return Ok(());
         }

@@ -43,7 +43,7 @@ pub struct Identity {
 /// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdentityFile {
-    /// The format that the member knew of at its last open.
+    /// The format of the cluster, as the member knew it at its last open.
     pub format: Format,
     pub owner: Identity,
     /// The name of the member. `None` if the text is missing or damaged.
@@ -91,7 +91,7 @@ fn encode(identity: &IdentityFile) -> Vec<u8> {
     [&sector::encode(&out, 0, SectorOwner::default(), 0), text].concat()
 }
 
-/// Decodes the first sector, from the end of the format, and the text after the sector.
+/// Decodes an identity. `header` is the first sector after the format, and `text` follows it.
 fn decode(format: Format, mut header: ByteReader, text: &[u8]) -> Result<IdentityFile, Malformed> {
     header.u32("reserved")?;
     let owner = Identity {

@@ -138,7 +138,7 @@ pub struct OpenedStorage {
     pub snapshot: Option<SnapshotInfo>,
     /// The Raft state. Its commit index is between `metadata.index` and the last entry.
     pub hard_state: HardState,
-    /// The last entries. The [`StateReceiver`] has received those between `metadata` and them.
+    /// The last entries. The [`StateReceiver`] has received all earlier entries after `metadata`.
     pub entries: Vec<Entry>,
     /// Where recovery truncated the log, if a crash interrupted the last batch. That batch was
     /// never acknowledged.
@@ -235,9 +235,10 @@ fn check_contents(vfs: &dyn Vfs, options: &StorageOptions) -> Result<()> {
     Err(Error::config(format!("{text}: use an empty directory")))
 }
 
-/// The log, and the snapshot from which the state was restored. `None` stands for genesis.
+/// The log, and the snapshot from which the state was restored, or `None` for genesis.
 struct RecoveredState {
     log: RecoveredLog,
+    /// Damage here does not fail the open yet, because an older snapshot may still be usable.
     restored: Result<Option<SnapshotInfo>>,
 }
 
@@ -287,6 +288,7 @@ impl LockedDirs {
         let lock = Arc::new(lock::acquire(&*vfs, &options.data_dir, &options.wal_dir)?);
         let snapshots =
             SnapshotStore::new(Arc::clone(&vfs), snapshot_dir.clone(), options.max_snapshots);
+
         let dirs = Self { vfs, options, snapshot_dir, snapshots, lock };
         dirs.finish_setting_aside()?;
         let upload = dirs.options.data_dir.join(UPLOAD_FILE);
@@ -352,6 +354,7 @@ impl LockedDirs {
         }
         vfs.create_dir(&self.snapshot_dir).map_err(io_context("create", &self.snapshot_dir))?;
         self.remove_leftovers(is_data_file)?;
+
         let Bootstrap { cluster, node, name, incarnation, metadata, hard_state, initial_snapshot } =
             bootstrap;
         let mut identity = Identity { cluster, node, incarnation, boot: 0 };
@@ -359,13 +362,17 @@ impl LockedDirs {
         write(identity)?;
         identity.boot = 1;
         let snapshots = self.snapshot_store(&identity);
-        let written = initial_snapshot.map(|state| snapshots.write(&state.header, state.sections));
-        let snapshot = written.transpose()?;
+        let snapshot = match initial_snapshot {
+            Some(state) => Some(snapshots.write(&state.header, state.sections)?),
+            None => None,
+        };
         // The log records whether it starts after a snapshot. If that snapshot is lost later, the
         // next open fails instead of returning an empty store.
         let log_start = LogStart { metadata: metadata.clone(), is_genesis: snapshot.is_none() };
         let wal = Wal::create(self.wal_config(identity), log_start, hard_state)?;
+        // With a boot count of 1, the directory counts as complete.
         write(identity)?;
+
         snapshots.restore(snapshot.as_ref().map(SnapshotInfo::key), receiver)?;
         Ok(OpenedStorage {
             identity,
@@ -388,13 +395,14 @@ impl LockedDirs {
         receiver: &mut dyn StateReceiver,
         read_ahead: ReadAhead,
     ) -> Result<OpenedStorage> {
-        let identity = self.options.data_dir.join(identity::IDENTITY_FILE);
+        let identity_path = self.options.data_dir.join(identity::IDENTITY_FILE);
         let vfs = &*self.vfs;
         let wal_dir = &self.options.wal_dir;
         if wal::list(vfs, wal_dir)?.is_empty() {
             let text = format!("{} contains no log segment", wal_dir.display());
-            return Err(Error::corrupt(format!("{text}, but {} exists", identity.display())));
+            return Err(Error::corrupt(format!("{text}, but {} exists", identity_path.display())));
         }
+
         let snapshots = self.snapshot_store(&owner);
         // Almost always, the newest snapshot is intact and fits the log.
         let newest = snapshots.file_keys()?.pop();
@@ -404,9 +412,13 @@ impl LockedDirs {
             Err(error) if error.is_unsupported_format() => return Err(error),
             other => other,
         };
+
         vfs.create_dir(&self.snapshot_dir).map_err(io_context("create", &self.snapshot_dir))?;
         let spares = self.remove_leftovers(|_| false)?;
         log.make_durable(vfs)?;
+
+        // Choose the snapshot. The first attempt can use the state that was restored above. Each
+        // other attempt reads the log again, and its entries replace those of the first reading.
         let mut first = Some(restored);
         let mut entries = None;
         let mut restore = |key| {
@@ -418,8 +430,9 @@ impl LockedDirs {
             again.restored
         };
         let restore_file = |key| Ok(restore(Some(key))?.expect("a snapshot file was restored"));
-        let needed = log.genesis().is_none();
-        let snapshot = snapshots.load(|key| match_snapshot(&log, key), needed, restore_file)?;
+        let needs_snapshot = log.genesis().is_none();
+        let snapshot =
+            snapshots.load(|key| match_snapshot(&log, key), needs_snapshot, restore_file)?;
         let metadata = self.log_start(&log, snapshot.as_ref())?;
         if snapshot.is_none() {
             restore(None)?;
@@ -427,7 +440,8 @@ impl LockedDirs {
         log.entries = entries.unwrap_or(log.entries);
 
         let boot = owner.boot.checked_add(1);
-        owner.boot = boot.ok_or_else(|| corrupt_error(&identity, 0, "boot count out of range"))?;
+        owner.boot =
+            boot.ok_or_else(|| corrupt_error(&identity_path, 0, "boot count out of range"))?;
         self.write_identity(owner, name)?;
         let wal = Wal::resume(self.wal_config(owner), &mut log, spares)?;
         Ok(OpenedStorage {
@@ -459,6 +473,8 @@ impl LockedDirs {
         let mut restored = None;
         read_ahead(
             &mut |pass_on| log = Some(wal::recover(vfs, dir, owner, covered, pass_on)),
+            // The first call has no entries, and restores the snapshot. Later calls apply entries,
+            // unless an earlier call has failed.
             &mut |entries| {
                 restored = Some(match restored.take() {
                     None => snapshots.restore(snapshot, receiver),
@@ -514,7 +530,7 @@ impl LockedDirs {
         Ok(spares)
     }
 
-    /// Returns the format of the next files.
+    /// Returns the format in which new files are written.
     pub fn format(&self) -> &DirFormat {
         self.snapshots.history().format()
     }
@@ -525,17 +541,16 @@ impl LockedDirs {
     }
 
     fn wal_config(&self, owner: Identity) -> WalConfig {
-        let vfs = Arc::clone(&self.vfs);
-        let dir = self.options.wal_dir.clone();
         WalConfig {
             format: self.format().clone(),
-            vfs,
-            dir,
+            vfs: Arc::clone(&self.vfs),
+            dir: self.options.wal_dir.clone(),
             segment_bytes: self.options.segment_bytes,
             owner,
         }
     }
 
+    /// Resets the snapshot store for the cluster of `owner`, and returns it.
     fn snapshot_store(&self, owner: &Identity) -> SnapshotStore {
         self.snapshots.reset(owner.cluster);
         self.snapshots.clone()

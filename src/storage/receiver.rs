@@ -4,7 +4,7 @@ use super::{SnapshotHeader, SnapshotReader};
 use crate::base::entry::Entry;
 use crate::error::Result;
 
-/// Receives the state of a member while [`open`](super::open) reads it from the disk.
+/// Receives the state of a member while [`open`](super::LockedDirs::open) reads it from the disk.
 pub trait StateReceiver {
     /// Restores the state of a snapshot. Without a snapshot, this is the initial state (genesis).
     ///
@@ -18,9 +18,9 @@ pub trait StateReceiver {
 /// Reads the log, and passes its committed entries to the given function.
 pub type ReadLog<'a> = dyn FnMut(&mut dyn FnMut(Vec<Entry>)) + Send + 'a;
 
-/// Calls the first function, and passes its entries to the second one.
+/// Runs a [`ReadLog`], and passes each batch of its entries to the second argument.
 ///
-/// It may run the first function on another thread. The log is then read while the state is
+/// The function may read the log on another thread. The log is then read while the state is
 /// restored and earlier entries are applied.
 pub type ReadAhead = fn(&mut ReadLog<'_>, &mut dyn FnMut(Vec<Entry>));
 

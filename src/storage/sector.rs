@@ -160,9 +160,9 @@ impl SectorWriter {
     pub fn put(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let free_bytes = CONTENT_BYTES - self.buf.len() % SECTOR_BYTES;
-            let (now, later) = bytes.split_at(free_bytes.min(bytes.len()));
-            self.buf.extend_from_slice(now);
-            bytes = later;
+            let (fitting, rest) = bytes.split_at(free_bytes.min(bytes.len()));
+            self.buf.extend_from_slice(fitting);
+            bytes = rest;
             if self.buf.len() % SECTOR_BYTES == CONTENT_BYTES {
                 self.put_footer();
             }

@@ -2,6 +2,15 @@
 //!
 //! They are not part of the API, and change in any release.
 
+// The simulator is a package of its own, so that the published library contains only what a user's
+// program runs. It requires the exact version of the library. It does not compile the source again,
+// as `tools/instrumented/` does, because the types of that copy would differ from those in a user's
+// program. Only the simulated disk is in the library, whose unit tests need it and cannot import
+// `quorate-sim`.
+//
+// Items in private modules are `pub`, so this module can export them. For a `pub(crate)` method or
+// field of a public type, this module has a function or a trait.
+
 pub use crate::base::codec::{ByteReader, Encode, byte_strings, checksum, put_bytes};
 pub use crate::base::entry::{
     ConfState, ConfStep, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,
@@ -20,8 +29,10 @@ pub use crate::cluster::envelope::{
     Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_rare,
     is_about_members,
 };
-pub use crate::cluster::io::{Input, LogWrite, Output, RequestId, SnapshotFile};
-pub use crate::cluster::lifecycle::{Core, CoreStatus};
+pub use crate::cluster::io::{
+    DiskInput, Input, LogWrite, Output, ReplicaInput, RequestId, SnapshotFile, SnapshotInput,
+};
+pub use crate::cluster::lifecycle::Core;
 pub use crate::cluster::members::{
     Answer, Contact, Hello, HelloReply, JoinRequest, MemberInput, MemberPlan, NodeReport, OldFiles,
     Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
@@ -147,8 +158,8 @@ impl KeyRangeInternals for KeyRange {
 }
 
 pub trait StoreInternals {
-    fn new(node: Arc<dyn Backend>) -> Store {
-        Store::new(node)
+    fn new(backend: Arc<dyn Backend>) -> Store {
+        Store::new(backend)
     }
 
     fn to_backend(&self) -> Arc<dyn Backend>;
@@ -170,12 +181,12 @@ impl SessionInternals for Session {
     }
 }
 
-pub fn transfer_leader(node: &Arc<dyn Backend>, to: NodeId) -> Call<()> {
-    crate::api::transfer_leader(&Store::new(Arc::clone(node)), to)
+pub fn transfer_leader(backend: &Arc<dyn Backend>, to: NodeId) -> Call<()> {
+    crate::api::transfer_leader(&Store::new(Arc::clone(backend)), to)
 }
 
-pub fn found(node: &Arc<dyn Backend>, backup: Option<PathBuf>) -> Call<()> {
-    crate::api::found(&Store::new(Arc::clone(node)), Ok(backup))
+pub fn found(backend: &Arc<dyn Backend>, backup: Option<PathBuf>) -> Call<()> {
+    crate::api::found(&Store::new(Arc::clone(backend)), Ok(backup))
 }
 
 /// Puts a key on one member only, as a bug would.
@@ -193,35 +204,37 @@ pub fn decode_schedule(record: bytes::Bytes) -> Option<crate::schedule::Schedule
     crate::schedule::ScheduleInfo::decode(record)
 }
 
-pub fn client_server(node: &Arc<dyn Backend>) -> crate::client::ClientServer {
-    crate::client::ClientServer::new(Arc::clone(node), None)
+pub fn client_server(backend: &Arc<dyn Backend>) -> crate::client::ClientServer {
+    crate::client::ClientServer::new(Arc::clone(backend), None)
 }
 
-pub fn members(node: &Arc<dyn Backend>) -> crate::members::Members {
-    crate::members::Members::new(Store::new(Arc::clone(node)))
+pub fn members(backend: &Arc<dyn Backend>) -> crate::members::Members {
+    crate::members::Members::new(Store::new(Arc::clone(backend)))
 }
 
 /// Ends the sessions of a node, as [`Node::close`](crate::Node::close) does, without waiting.
-pub fn end_sessions(node: &Arc<dyn Backend>) -> Result<()> {
-    Store::new(Arc::clone(node)).start(Request::EndSessions, Duration::MAX).map(drop)
+pub fn end_sessions(backend: &Arc<dyn Backend>) -> Result<()> {
+    Store::new(Arc::clone(backend)).start(Request::EndSessions, Duration::MAX)?;
+    Ok(())
 }
 
 /// Takes the steps of [`Node::close`](crate::Node::close) that concern the other members.
-pub async fn drain(node: Arc<dyn Backend>, successor: Option<NodeId>, timeout: Duration) {
-    let store = Store::new(node);
+pub async fn drain(backend: Arc<dyn Backend>, successor: Option<NodeId>, timeout: Duration) {
+    let store = Store::new(backend);
     let transfer = successor.map(|to| (Request::Transfer(to), timeout / 4));
     for (request, timeout) in transfer.into_iter().chain([(Request::EndSessions, timeout / 2)]) {
         let call = Call::new(&store, async move |context| {
             context.store.start(request, timeout)?.await.map(drop)
         });
-        drop(call.waits_until("the node was drained").timeout(timeout).await);
+        // As in `Node::close`, the next step follows even if this one fails.
+        let _ = call.waits_until("the node was drained").timeout(timeout).await;
     }
 }
 
 /// Removes the member of a node, as [`Node::leave`](crate::Node::leave) does, without closing it.
-pub async fn leave(node: Arc<dyn Backend>, timeout: Duration) -> Result<()> {
-    end_sessions(&node)?;
-    let response = Store::new(node).start(Request::Leave, timeout)?.await;
+pub async fn leave(backend: Arc<dyn Backend>, timeout: Duration) -> Result<()> {
+    end_sessions(&backend)?;
+    let response = Store::new(backend).start(Request::Leave, timeout)?.await;
     let response = response.and_then(crate::api::call::FromResponse::from_response);
     match response.and_then(crate::api::changed_member) {
         Err(error) if error.is_removed() => Ok(()),

@@ -10,6 +10,7 @@ use tempfile::TempDir;
 use crate::api::{Access, Call, Store};
 use crate::base::clock::MonotonicClock;
 use crate::base::members::MAX_MEMBERS;
+use crate::base::status::Role;
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::base::sync::{Mutex, thread};
 use crate::base::vec_map::{VecMap, VecSet};
@@ -17,7 +18,7 @@ use crate::base::vfs::{Disk, Vfs};
 use crate::client::{ClientServer, LocalConnector, connect};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
-use crate::node::{BlockingCall, LocalNetwork, Node, Role};
+use crate::node::{BlockingCall, LocalNetwork, Node};
 
 /// How long a member may take to become ready, or to stop.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -113,7 +114,9 @@ impl LocalCluster {
     ) -> BlockingCall<Self> {
         BlockingCall::new(move || {
             let cluster = Self::new(members, move |_, config| configure(config))?;
-            (0..members).try_for_each(|member| cluster.start(member).wait())?;
+            for member in 0..members {
+                cluster.start(member).wait()?;
+            }
             cluster.wait_ready(TIMEOUT).wait()?;
             Ok(cluster)
         })
@@ -282,10 +285,11 @@ impl LocalCluster {
             shared.crash(member)?;
             let config = shared.config(member);
             let vfs = config.vfs.0.unwrap_or_else(|| Arc::new(Disk::new()));
-            config.wal_dir.iter().chain([&config.data_dir]).try_for_each(|dir| {
+            for dir in config.wal_dir.iter().chain([&config.data_dir]) {
                 remove_files(&*vfs, dir)
-                    .map_err(|error| Error::io(format!("cannot empty {}", dir.display()), error))
-            })
+                    .map_err(|error| Error::io(format!("cannot empty {}", dir.display()), error))?;
+            }
+            Ok(())
         })
     }
 
@@ -298,8 +302,10 @@ impl LocalCluster {
         self.call(move |shared| {
             let clock = MonotonicClock::start();
             let deadline = clock.now().after(timeout);
-            let mut nodes = shared.running().into_iter();
-            nodes.try_for_each(|(_, node)| node.wait_ready(deadline.since(clock.now())).wait())
+            for (_, node) in shared.running() {
+                node.wait_ready(deadline.since(clock.now())).wait()?;
+            }
+            Ok(())
         })
     }
 
@@ -334,12 +340,8 @@ impl LocalCluster {
     ///
     /// The errors of [`connect`]. If no member was started, the client is refused.
     pub fn client(&self, name: &str, access: Access) -> Call<Store> {
-        connect(self.0.connector(
-            None,
-            self.0.clients.fetch_add(1, Ordering::Relaxed),
-            name,
-            access,
-        ))
+        let first = self.0.clients.fetch_add(1, Ordering::Relaxed);
+        connect(self.0.connector(None, first, name, access))
     }
 
     /// Returns a connector for a client that opens its links to `members` in turn.
@@ -460,31 +462,35 @@ impl LocalClusterShared {
     }
 
     fn crash(&self, member: usize) -> Result<()> {
-        // A member that is marked as stopped can still be closing, or its close has timed out.
-        self.mark_stopped(member)?.0.shut_down(TIMEOUT)
+        // Shut the node down even if the member is marked as stopped: the node may still be
+        // closing, or its close may have timed out.
+        let (node, _) = self.mark_stopped(member)?;
+        node.shut_down(TIMEOUT)
     }
 
     /// Marks a member as stopped. Returns its node, and whether it was running.
     fn mark_stopped(&self, member: usize) -> Result<(Arc<Node>, bool)> {
         let mut members = self.members.lock();
         let member = members.get_mut(&member).ok_or_else(|| never_started(member))?;
-        Ok((Arc::clone(&member.node), std::mem::take(&mut member.is_running)))
+        let was_running = std::mem::take(&mut member.is_running);
+        Ok((Arc::clone(&member.node), was_running))
     }
 
     fn wait_leader(&self, timeout: Duration) -> Result<usize> {
         let clock = MonotonicClock::start();
         let deadline = clock.now().after(timeout);
         let leads = |node: &Node| node.status().raft.role == Role::Leader;
-        let mut patience = ELECTION_TIMEOUT;
+        let mut confirm_timeout = ELECTION_TIMEOUT;
         loop {
             for (member, node) in self.running().into_iter().filter(|(_, node)| leads(node)) {
                 // A leader that is cut off keeps its role for a while, but cannot confirm a read.
-                let limit = patience.min(deadline.since(clock.now()));
+                let limit = confirm_timeout.min(deadline.since(clock.now()));
                 if node.wait_ready(limit).wait().is_ok() && leads(&node) {
                     return Ok(member);
                 }
-                // The links can also be slow.
-                patience = patience.saturating_mul(2);
+                // The read may also have failed because the network is slow, so wait longer next
+                // time.
+                confirm_timeout = confirm_timeout.saturating_mul(2);
             }
             if clock.now() >= deadline {
                 let text = format!("no member has become the leader within {timeout:?}");
@@ -530,7 +536,8 @@ impl LocalClusterShared {
     }
 
     fn config(&self, member: usize) -> Config {
-        // With only the founders as seeds, a wiped founder of a grown cluster could found another.
+        // All started members are seeds. If only the founders were, a wiped founder of a cluster
+        // that has grown could miss that cluster and found a second one.
         let started: Vec<usize> = self.members.lock().keys().copied().collect();
         let seeds: VecSet<usize> = (0..self.founders).chain(started).chain([member]).collect();
         let config = Config::new(member_name(member), self.dir(member))
@@ -548,13 +555,14 @@ impl LocalClusterShared {
     }
 }
 
-/// Stops the nodes before their directories are deleted, even if the caller still has some.
+/// Stops the nodes before their directories are deleted, even if the caller still holds a node.
 impl Drop for LocalClusterShared {
     fn drop(&mut self) {
-        let nodes = Vec::from_iter(self.members.lock().values().map(|it| Arc::clone(&it.node)));
+        let nodes =
+            Vec::from_iter(self.members.lock().values().map(|member| Arc::clone(&member.node)));
         for node in nodes {
-            // A thread that is blocked for this long ends later by itself.
-            drop(node.shut_down(TIMEOUT));
+            // After a timeout, the blocked thread of the node ends later by itself.
+            let _ = node.shut_down(TIMEOUT);
         }
     }
 }
@@ -580,8 +588,15 @@ fn remove_files(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         names => names?,
     };
-    names.into_iter().map(|name| dir.join(name)).try_for_each(|path| {
-        let is_dir = || vfs.list(&path).is_ok();
-        vfs.remove(&path).or_else(|it| if is_dir() { remove_files(vfs, &path) } else { Err(it) })
-    })
+    for name in names {
+        let path = dir.join(name);
+        if let Err(error) = vfs.remove(&path) {
+            let is_dir = vfs.list(&path).is_ok();
+            if !is_dir {
+                return Err(error);
+            }
+            remove_files(vfs, &path)?;
+        }
+    }
+    Ok(())
 }

@@ -91,16 +91,19 @@ fn only_an_administrator_revokes_the_sessions_of_others() -> Result<()> {
         operator.revoke(lease).wait()?;
         assert!(other.revoke(lease).wait().unwrap_err().is_lease_not_found());
     }
-    worker.revoke(worker.grant(TIMEOUT * 9).wait()?.id).wait().map(drop)
+    worker.revoke(worker.grant(TIMEOUT * 9).wait()?.id).wait()?;
+    Ok(())
 }
 
 #[test]
 fn a_broken_upload_changes_nothing_and_an_intact_one_founds_a_cluster() -> Result<()> {
     let (_old_dir, old) = founded_node();
     let (dir, new) = empty_node();
-    (0..4)
-        .try_for_each(|key| old.store().put([key].to_vec(), vec![key; 900_000]).wait().map(drop))?;
-    let [old_admin, new_admin] = [&old, &new].map(|it| admin(it, Access::none().administration()));
+    for key in 0..4 {
+        old.store().put([key].to_vec(), vec![key; 900_000]).wait()?;
+    }
+    let [old_admin, new_admin] =
+        [&old, &new].map(|node| admin(node, Access::none().administration()));
     let mut backup = Vec::new();
     old_admin.backup(&mut backup)?;
     let bytes = backup.len() as u64;
@@ -114,7 +117,7 @@ fn a_broken_upload_changes_nothing_and_an_intact_one_founds_a_cluster() -> Resul
     // The node notices the end of the last link a moment later.
     let attempt = || new_admin.found_from(&backup[..], bytes);
     std::iter::repeat_with(attempt)
-        .find(|it| !it.as_ref().is_err_and(quorate::Error::is_overloaded))
+        .find(|result| !result.as_ref().is_err_and(quorate::Error::is_overloaded))
         .unwrap()?;
     assert_eq!(new.store().get([3].to_vec()).wait()?.kv.unwrap().value(), vec![3; 900_000]);
     assert!(!dir.path().join("upload").exists());
@@ -157,7 +160,9 @@ fn the_overview_and_the_lists_name_members_and_clients() -> Result<()> {
     let _guard = client.lock("report").acquire(&sessions[0]).wait()?;
     let _leader = store.scoped("eu/").election("cron").campaign(&sessions[1], "value").wait()?;
     let jobs = client.queue("mail");
-    ["1", "2", "3"].into_iter().try_for_each(|id| jobs.enqueue("").id(id).wait().map(drop))?;
+    for id in ["1", "2", "3"] {
+        jobs.enqueue("").id(id).wait()?;
+    }
     jobs.claim(&sessions[0]).wait()?.reject("failed").wait()?;
     let _claimed = jobs.claim(&sessions[0]).wait()?;
     store
@@ -183,7 +188,7 @@ fn the_overview_and_the_lists_name_members_and_clients() -> Result<()> {
     assert_eq!((queue.ready, queue.claimed, queue.dead), (1, 1, 1));
     assert_eq!(queue.oldest.as_ref().unwrap().0, "3");
     assert_eq!((&*overview.schedules[0].name, &*overview.schedules[0].queue), ("daily", "mail"));
-    assert!(overview.node.alarms.iter().any(|it| it.problem.contains("dead jobs")));
+    assert!(overview.node.alarms.iter().any(|alarm| alarm.problem.contains("dead jobs")));
     assert!(overview.omitted.is_empty() && overview.node.data_age.is_none());
     Ok(())
 }
@@ -194,15 +199,20 @@ fn the_overview_of_many_keys_skips_most_and_says_so() -> Result<()> {
     let store = node.store();
     let fill = |prefix: &str| {
         let puts = |first| (first..first + 100).map(|key| Op::put(format!("{prefix}{key:06}"), ""));
-        (0..600)
-            .try_for_each(|at| store.txn().then(Vec::from_iter(puts(at * 100))).wait().map(drop))
+        for at in 0..600 {
+            store.txn().then(Vec::from_iter(puts(at * 100))).wait()?;
+        }
+        Ok::<_, quorate::Error>(())
     };
     fill("data/")?;
     for scope in ["", "data/", "data/9/", "later/", "z/"] {
         store.scoped(scope).queue("jobs").enqueue("").wait()?;
     }
-    let scopes = |it: quorate::admin::Overview| {
-        (Vec::from_iter(it.queues.into_iter().map(|queue| queue.scope)).join(","), it.omitted)
+    let scopes = |overview: quorate::admin::Overview| {
+        (
+            Vec::from_iter(overview.queues.into_iter().map(|queue| queue.scope)).join(","),
+            overview.omitted,
+        )
     };
     let (found, omitted) = scopes(node.monitor().overview().wait()?);
     assert_eq!(found, ",data/,later/,z/");
@@ -247,7 +257,9 @@ fn nest(reader: &Admin, depth: usize, innermost: &dyn Fn()) {
 fn clients_without_the_right_leave_calls_for_administrators() -> Result<()> {
     let (_dir, node) = founded_node();
     // More than the windows of a link hold, so that each call waits for its reader.
-    (0..24).try_for_each(|_| node.store().put("k", vec![0; 900_000]).wait().map(drop))?;
+    for _ in 0..24 {
+        node.store().put("k", vec![0; 900_000]).wait()?;
+    }
     let server = node.client_server();
     let [reader, operator] = [Access::all(), Access::all().administration()].map(|access| {
         let server = server.clone();

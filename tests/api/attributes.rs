@@ -52,7 +52,9 @@ fn attributes_are_replicated_apart_from_the_keys(via: Via) {
     assert_eq!(restored.store_at(0).attributes().list("").wait().unwrap(), all);
 
     // Without a quorum, and after a restart.
-    (0..3).for_each(|member| cluster.stop(member).wait().unwrap());
+    for member in 0..3 {
+        cluster.stop(member).wait().unwrap();
+    }
     cluster.start(2).wait().unwrap();
     assert_eq!(cluster.at(2).store().attributes().list_local("").wait().unwrap(), all);
 }
@@ -164,7 +166,8 @@ fn the_status_shows_the_quota_and_attributes_work_there(via: Via) {
     for key in 1..=u8::MAX {
         let was_at_quota = node.status().store.is_at_quota;
         assert_eq!(store.put(vec![key], "").wait().is_err(), was_at_quota);
-        drop(store.put(vec![key, key], "").wait());
+        // This put only uses up the quota, and may fail.
+        let _ = store.put(vec![key, key], "").wait();
     }
     assert!(node.status().store.is_at_quota);
     store.attributes().put("alarm", "full").wait().unwrap();

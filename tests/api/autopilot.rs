@@ -61,7 +61,9 @@ fn all_members_move_at_once_and_two_swap_their_addresses() {
     let cluster = found(3);
     let ids = [0, 1, 2].map(|member| cluster.id(member));
     for addresses in [["x:1", "y:1", "z:1"], ["y:1", "x:1", "z:1"]] {
-        (0..3).for_each(|member| cluster.crash(member).wait().unwrap());
+        for member in 0..3 {
+            cluster.crash(member).wait().unwrap();
+        }
         cluster.network().set_group("store", &addresses);
         for (member, address) in (0..3).zip(addresses) {
             let config = cluster.config(member).address(address).seeds(["store"]);
@@ -120,7 +122,7 @@ fn the_cluster_keeps_its_number_of_voters_until_a_call_changes_it() {
 /// MEM-43
 #[test]
 fn without_the_autopilot_only_calls_add_and_remove_members() {
-    let cluster = found_with(3, |it| remove_soon(it).autopilot(false));
+    let cluster = found_with(3, |config| remove_soon(config).autopilot(false));
     let before = summary(&cluster.list());
     cluster.start(3).wait().unwrap();
     assert_unavailable(&cluster, 3, "the autopilot is off: add this node as a member first");

@@ -40,8 +40,9 @@ fn a_node_its_backup_and_a_written_copy_have_the_same_content() {
 
     let head = live.head();
     let all = versions(&live);
-    let show = |it: &BackupVersion| {
-        let BackupVersion { key, create_revision, mod_revision, sub_revision, version, .. } = it;
+    let show = |stored: &BackupVersion| {
+        let BackupVersion { key, create_revision, mod_revision, sub_revision, version, .. } =
+            stored;
         format!("{} {create_revision} {mod_revision}.{sub_revision} {version}", key.escape_ascii())
     };
     let expected = ["a 2 3.0 2", "z 4 4.0 1", "b 4 4.1 1", "z 0 5.0 0", "s/k 6 6.0 1"];
@@ -105,7 +106,9 @@ fn content_that_no_store_can_have_is_rejected_and_changes_no_file() {
         |head, _| lease(head).ttl = Duration::MAX,
         |head, _| lease(head).remaining = TTL * 2,
         |head, _| lease(head).scope = "other/".into(),
-        |head, _| drop(head.attributes.insert(Bytes::new(), Bytes::new())),
+        |head, _| {
+            head.attributes.insert(Bytes::new(), Bytes::new());
+        },
         |head, _| head.attributes.extend((0..70).map(|n| (vec![n].into(), vec![0; 65_000].into()))),
         |_, versions| versions.reverse(),
         |_, versions| versions[0].key.clear(),

@@ -108,7 +108,9 @@ fn a_second_backup_changes_nothing() {
         old.at(0).backup(old.path(name)).wait().unwrap();
     }
     let new = prepare(3, |_, config| config.found_if_all_empty(false));
-    (0..3).for_each(|member| new.start(member).wait().unwrap());
+    for member in 0..3 {
+        new.start(member).wait().unwrap();
+    }
     new.at(0).found_from(old.path("first")).wait().unwrap();
     let error = new.at(2).found_from(old.path("second")).wait().unwrap_err();
     assert!(error.is_cluster_exists(), "{error}");
@@ -175,7 +177,7 @@ fn a_file_is_checked_as_a_whole() {
     let directory = node.backup(cluster.dir(0)).wait().unwrap_err();
     assert!(directory.is_io(), "{directory}");
     let beside = fs::read_dir(cluster.path("")).unwrap();
-    let parts = beside.filter(|it| it.as_ref().unwrap().path().extension().is_some());
+    let parts = beside.filter(|entry| entry.as_ref().unwrap().path().extension().is_some());
     assert_eq!(parts.count(), 0, "a temporary file was left");
 }
 
@@ -185,7 +187,9 @@ fn a_member_without_a_quorum_can_be_backed_up() {
     let old = open(3);
     old.store_at(0).put("a", "1").wait().unwrap();
     old.catch_up(2);
-    (0..2).for_each(|member| old.crash(member).wait().unwrap());
+    for member in 0..2 {
+        old.crash(member).wait().unwrap();
+    }
     let made = old.at(2).backup(old.path("backup")).wait().unwrap();
     assert_eq!(made.keys, 1);
     let new = open_restored(1, &old.path("backup"));
@@ -229,7 +233,9 @@ fn a_writer_that_blocks_or_panics_does_not_stop_the_node() {
     let cluster = open(1);
     let node = cluster.at(0);
     let store = cluster.store_at(0);
-    let blocking = WriterWithHook(move || drop(store.put("during", "backup").wait().unwrap()));
+    let blocking = WriterWithHook(move || {
+        store.put("during", "backup").wait().unwrap();
+    });
     assert_eq!(node.backup_to(blocking).wait().unwrap().keys, 0);
 
     let error = node.backup_to(WriterWithHook(|| panic!("a bug"))).wait().unwrap_err();

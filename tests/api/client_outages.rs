@@ -92,7 +92,7 @@ fn a_cache_without_a_quorum_keeps_its_data_and_tells_since_when() {
     let warning = ["no member serves the client"];
     cluster.wait_until("the warning", || has_warned(&cluster.at(0), &warning));
     cluster.start(1).wait().unwrap();
-    cluster.wait_until("the return", || caches.iter().all(|it| it.stale_since().is_none()));
+    cluster.wait_until("the return", || caches.iter().all(|cache| cache.stale_since().is_none()));
 }
 
 #[test]
@@ -106,7 +106,8 @@ fn a_cache_is_stale_while_the_disk_of_its_member_takes_no_entries() {
     let cache = cluster.store_at(2).cache("k").wait().unwrap();
     full.set_capacity(Some(0));
     cluster.wait_until("the outage", || {
-        drop(cluster.store_at(0).put("k", vec![7; 10_000]).wait());
+        // The put only has to reach the full disk, and may fail.
+        let _ = cluster.store_at(0).put("k", vec![7; 10_000]).wait();
         matches!(store.connection_state(),
             ConnectionState::Reconnecting { reason, .. } if reason.contains("is full"))
             && cache.stale_since().is_some()

@@ -123,7 +123,8 @@ fn a_watcher_resumes_on_another_member_without_a_gap() {
     let cluster = open_with(3, |_, config| config.max_txn_ops(128));
     let (client, connector) = moving_client(&cluster);
     let watch = || client.watch(..).prev_values();
-    let mut watchers = [watch(), watch().fragment_bytes(100_000)].map(|it| it.start().unwrap());
+    let mut watchers =
+        [watch(), watch().fragment_bytes(100_000)].map(|watch| watch.start().unwrap());
     let mut local = cluster.store_at(0).watch(..).prev_values().start().unwrap();
     connector.mute();
     // With the previous values, a revision takes several pages.
@@ -240,7 +241,8 @@ fn a_client_never_moves_to_another_cluster() {
         connector.cut();
         assert_eq!(client.put(key, "v").wait().unwrap().header.cluster, home);
     }
-    let counts = clusters.each_ref().map(|it| it.store_at(0).range(..).wait().unwrap().count);
+    let counts =
+        clusters.each_ref().map(|cluster| cluster.store_at(0).range(..).wait().unwrap().count);
     assert_eq!(counts[0] * counts[1], 0);
 }
 
@@ -285,7 +287,9 @@ fn a_cache_of_a_client_lists_its_range_again_after_a_compaction() {
     store.put("k", "one").wait().unwrap();
     let last = store.put("k", "two").wait().unwrap().header.revision;
     store.compact(last).physical().wait().unwrap();
-    (0..3).for_each(|member| cluster.catch_up(member));
+    for member in 0..3 {
+        cluster.catch_up(member);
+    }
     connector.cut();
     cache.wait_for(last).wait_timeout(TIMEOUT).unwrap();
     assert_eq!(cache.range(..).unwrap(), store.range(..).wait().unwrap().kvs);

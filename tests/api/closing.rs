@@ -44,7 +44,9 @@ fn a_closing_follower_completes_its_writes_and_reads() {
     let puts: Vec<_> = (0..8).map(|key| begin(store.put(key.to_string(), "v"))).collect();
     let read = begin(store.get("0"));
     close(&cluster.at(follower), || cluster.network().end_outage(&address(follower)));
-    puts.into_iter().for_each(|put| drop(block_on(put).unwrap()));
+    for put in puts {
+        block_on(put).unwrap();
+    }
     block_on(read).unwrap();
     assert_eq!(value(&cluster.store_at(leader), "late"), None);
 }

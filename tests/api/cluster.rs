@@ -70,20 +70,26 @@ pub(crate) fn open_restored(members: usize, backup: &Path) -> LocalCluster {
 /// Returns a cluster of three in which only member 0 runs, and has never had a leader.
 pub(crate) fn open_without_quorum(change: fn(usize, Config) -> Config) -> LocalCluster {
     let cluster = open_with(3, move |member, config| change(member, hasty(config)));
-    (0..3).for_each(|member| cluster.crash(member).wait().unwrap());
+    for member in 0..3 {
+        cluster.crash(member).wait().unwrap();
+    }
     cluster.start(0).wait().unwrap();
     cluster
 }
 
 pub(crate) fn start_all(cluster: &LocalCluster, members: usize) {
-    (0..members).for_each(|member| cluster.start(member).wait().unwrap());
+    for member in 0..members {
+        cluster.start(member).wait().unwrap();
+    }
 }
 
 /// Waits until all running members vote, and the log has all entries of their starts.
 pub(crate) fn wait_for_founding(cluster: &LocalCluster) {
     match cluster.running()[..] {
         [only] => wait_for_voters(&cluster.at(only), 1),
-        ref members => drop(cluster.settle(members.len())),
+        ref members => {
+            cluster.settle(members.len());
+        }
     }
 }
 
@@ -190,8 +196,10 @@ impl ClusterChecks for LocalCluster {
         let members = self.running();
         let mut hashes = Vec::new();
         self.wait_until("all members have applied the same entries", || {
-            members.iter().for_each(|member| self.catch_up(*member));
-            hashes = members.iter().map(|it| self.at(*it).hash().wait().unwrap()).collect();
+            for member in &members {
+                self.catch_up(*member);
+            }
+            hashes = members.iter().map(|member| self.at(*member).hash().wait().unwrap()).collect();
             hashes.iter().all(|hash| hash.applied == hashes[0].applied)
         });
         hashes
@@ -214,7 +222,7 @@ fn poll_until(cluster: &LocalCluster, goal: &str, is_reached: &mut dyn FnMut() -
     let deadline = Instant::now() + TIMEOUT;
     while !is_reached() {
         if Instant::now() > deadline {
-            let statuses = cluster.running().into_iter().map(|it| cluster.at(it).status());
+            let statuses = cluster.running().into_iter().map(|member| cluster.at(member).status());
             panic!("timeout before {goal}: {:#?}", statuses.collect::<Vec<_>>());
         }
         thread::park_timeout(Duration::from_millis(1));
@@ -251,7 +259,8 @@ pub(crate) fn wait_for_list(node: &Node, is_wanted: impl Fn(&MemberList) -> bool
 /// Waits until a node lists `voters` members that all vote and have announced a boot, itself too.
 #[track_caller]
 fn wait_for_voters(node: &Node, voters: usize) {
-    let is_settled = |it: &MemberInfo| it.role == MemberRole::Voter && it.version.is_some();
+    let is_settled =
+        |member: &MemberInfo| member.role == MemberRole::Voter && member.version.is_some();
     wait_for_list(node, |list| {
         list.members.len() == voters
             && list.members.iter().all(is_settled)

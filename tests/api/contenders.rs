@@ -20,7 +20,8 @@ const TTL: Duration = Duration::from_secs(60);
 /// Checks the names of the members of the holders and of the waiters. A client has none: "-".
 #[track_caller]
 fn assert_names(via: Via, contenders: &Contenders, expected: [&str; 2]) {
-    let name = |it: &Contender| it.member_name.clone().unwrap_or_else(|| "-".to_owned());
+    let name =
+        |contender: &Contender| contender.member_name.clone().unwrap_or_else(|| "-".to_owned());
     let lists = [&contenders.holders, &contenders.waiters];
     let names = lists.map(|list| list.iter().map(name).collect::<Vec<_>>());
     let hide = |name| if via == Via::Client { "-" } else { name };

@@ -115,7 +115,9 @@ fn directory_with_other_files() {
 fn log_of_another_member() {
     let cluster = open_with(3, |_, config| hasty(config));
     cluster.leader();
-    (0..3).for_each(|member| cluster.stop(member).wait().unwrap());
+    for member in 0..3 {
+        cluster.stop(member).wait().unwrap();
+    }
     let log = cluster.dir(1).join("wal");
     let name = log.display().to_string();
     let config = cluster.config(0).wal_dir(log);
@@ -243,7 +245,9 @@ fn a_change_of_the_working_directory_moves_no_file() {
     let one = root.path().join("one");
     let other = root.path().join("other");
     let before = env::current_dir().unwrap();
-    [&one, &other].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
+    for dir in [&one, &other] {
+        fs::create_dir(dir).unwrap();
+    }
     let (disk, switch) = FaultyDisk::new();
     let config = Config::new("a", "data").wal_dir("log").segment_bytes(64 << 10).vfs(disk);
     let config = config.found_if_all_empty(true);

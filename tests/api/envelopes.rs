@@ -20,7 +20,12 @@ struct RecordingTransport {
 #[derive(Default)]
 struct Recording {
     inbox: OnceLock<Inbox>,
-    sent: Mutex<Vec<(NodeId, Bytes)>>,
+    sent: Mutex<Vec<SentEnvelope>>,
+}
+
+struct SentEnvelope {
+    to: NodeId,
+    envelope: Bytes,
 }
 
 impl Transport for RecordingTransport {
@@ -34,7 +39,7 @@ impl Transport for RecordingTransport {
     }
 
     fn send(&self, to: NodeId, lane: Lane, envelope: Bytes) {
-        self.recording.sent.lock().push((to, envelope.clone()));
+        self.recording.sent.lock().push(SentEnvelope { to, envelope: envelope.clone() });
         self.endpoint.send(to, lane, envelope);
     }
 
@@ -69,14 +74,15 @@ fn record_envelopes() -> (LocalCluster, Vec<Inbox>, Vec<Bytes>) {
         .sent
         .lock()
         .iter()
-        .filter(|sent| sent.0 == to)
-        .map(|sent| sent.1.clone())
+        .filter(|sent| sent.to == to)
+        .map(|sent| sent.envelope.clone())
         .collect();
     // Keep one envelope of each size, because equal sizes usually mean equal kinds of messages.
     envelopes.sort_by_key(Bytes::len);
     envelopes.dedup_by_key(|envelope| envelope.len());
     assert!(envelopes.len() >= 3, "{envelopes:?}");
-    let inboxes = recordings.iter().map(|it| it.inbox.get().unwrap().clone()).collect();
+    let inboxes =
+        recordings.iter().map(|recording| recording.inbox.get().unwrap().clone()).collect();
     (cluster, inboxes, envelopes)
 }
 
@@ -150,7 +156,9 @@ fn an_old_envelope_changes_nothing() {
 #[test]
 fn a_member_that_lost_its_disk_rejects_envelopes() {
     let (cluster, _, envelopes) = record_envelopes();
-    (0..3).for_each(|member| cluster.crash(member).wait().unwrap());
+    for member in 0..3 {
+        cluster.crash(member).wait().unwrap();
+    }
     cluster.wipe(0).wait().unwrap();
     let recording = Arc::new(Recording::default());
     let endpoint = cluster.network().endpoint();

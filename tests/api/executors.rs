@@ -61,7 +61,9 @@ fn a_node_closes_under_the_load_of_many_futures() {
     let context = &mut Context::from_waker(Waker::noop());
     puts.retain_mut(|put| Pin::new(put).poll(context).map(Result::unwrap).is_pending());
     node.close(TIMEOUT).wait().unwrap();
-    puts.into_iter().for_each(|put| drop(put.wait().unwrap()));
+    for put in puts {
+        put.wait().unwrap();
+    }
 }
 
 fn plain_threads(via: Via) {

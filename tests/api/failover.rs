@@ -94,8 +94,12 @@ fn all_members_restart() {
             last = Some(store.put(format!("k/{key}"), key.to_string()).wait().unwrap());
         }
         for round in 0..2 {
-            (0..members).for_each(|member| cluster.crash(member).wait().unwrap());
-            (0..members).for_each(|member| cluster.start(member).wait().unwrap());
+            for member in 0..members {
+                cluster.crash(member).wait().unwrap();
+            }
+            for member in 0..members {
+                cluster.start(member).wait().unwrap();
+            }
             let read = cluster.store_at(round % members).range(..).wait().unwrap();
             assert_eq!(read.count, 50);
             assert!(read.kvs.iter().all(|kv| kv.version() == 1));

@@ -105,7 +105,7 @@ async fn a_call_that_cannot_be_fenced_is_refused(via: Via) -> Result<()> {
         guards[0].store().txn().then(fenced.put("k", "2")).await.unwrap_err(),
         store.transact(async |tx| tx.enqueue(fenced.queue("q").enqueue(""))).await.unwrap_err(),
     ];
-    assert!(errors.iter().all(|it| it.is_invalid() && !it.is_transient()), "{errors:?}");
+    assert!(errors.iter().all(|error| error.is_invalid() && !error.is_transient()), "{errors:?}");
     drop(store.lock("l").acquire(&session).timeout(TIMEOUT).await?);
     Ok(())
 }

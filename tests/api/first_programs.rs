@@ -101,7 +101,7 @@ async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
     let with_context = store.election("e").lead("a", async |_| {
         terms.set(terms.get() + 1);
         if terms.get() == 1 {
-            drop(time_out().await.context("cannot read a job")?);
+            let _job = time_out().await.context("cannot read a job")?;
         }
         anyhow::Ok(())
     });
@@ -109,7 +109,7 @@ async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
     let with_enum = store.election("e").lead("a", async |_| -> Result<(), AppError> {
         terms.set(terms.get() + 1);
         if terms.get() == 3 {
-            drop(time_out().await?);
+            let _job = time_out().await?;
         }
         Ok(())
     });
@@ -117,7 +117,7 @@ async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
     let boxed = store.election("e").lead("a", async |_| -> Result<(), Box<dyn StdError>> {
         terms.set(terms.get() + 1);
         if terms.get() == 5 {
-            drop(time_out().await?);
+            let _job = time_out().await?;
         }
         Ok(())
     });

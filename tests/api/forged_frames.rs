@@ -14,7 +14,7 @@ use quorate::internals::{
     MemberChange, MemberFrame, MemberMessage, OpCommand, PutCommand, Query, Rejection,
     RelayedWrite, Response, Restriction, TxnCommand, whole_frame,
 };
-use quorate::{Access, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
+use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open, value};
 use super::jobs::take;
@@ -32,13 +32,12 @@ impl Forger {
     fn connect(server: &ClientServer, name: &str) -> Self {
         let access = Access::none().read_write(KeyRange::prefix("own/"));
         let link = server.accept(name, access);
-        let (stream, frames) = Default::default();
-        let mut forger = Self { link, stream, frames, sequence: 0 };
-        let (cluster, seen) = Default::default();
+        let mut forger =
+            Self { link, stream: LinkStream::default(), frames: VecDeque::new(), sequence: 0 };
         let welcome = forger.request(&ClientFrame::Hello {
             formats: FormatRange::SUPPORTED,
-            cluster,
-            seen,
+            cluster: ClusterId::default(),
+            seen: Revision::default(),
             link: LinkIdentity::default(),
         });
         assert!(matches!(welcome, MemberMessage::Welcome { .. }), "{welcome:?}");
@@ -68,7 +67,9 @@ impl Forger {
 
     fn open_origin(&mut self) -> Index {
         match self.request(&ClientFrame::OpenOrigin) {
-            MemberMessage::Origin(Response::Applied(CommandResponse::OriginOpened(it))) => it,
+            MemberMessage::Origin(Response::Applied(CommandResponse::OriginOpened(origin))) => {
+                origin
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -247,7 +248,9 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
     // It is the first consumer of the queue, and then only sends.
     stalled.send(&lookup(0, &Lookup::AwaitJob(queue_directory("own/"))));
     let read = keys(OpCommand::Range(Query::new(KeyRange::key("own/large"))));
-    (1..=100).for_each(|id| stalled.send(&lookup(id, &read)));
+    for id in 1..=100 {
+        stalled.send(&lookup(id, &read));
+    }
     let Poll::Ready(Some(unread)) = stalled.link.poll_output(context) else { panic!("no output") };
     assert!(unread.len() < 600_000, "{} bytes", unread.len());
     let mut frames = 100;
@@ -296,7 +299,7 @@ fn a_client_learns_only_the_clients_of_the_keys_that_it_may_read() {
     let mut names = |key: &'static str| {
         response(forger.request(&lookup(1, &Lookup::ClientNames(vec![key.into()]))))
     };
-    assert!(matches!(names("own/k"), Ok(Response::ClientNames(it)) if it[0].1 == "other"));
+    assert!(matches!(names("own/k"), Ok(Response::ClientNames(listed)) if listed[0].1 == "other"));
     assert!(names("other/k").unwrap_err().is_permission_denied());
 }
 
@@ -328,7 +331,7 @@ fn hand_made_requests_of_an_administrator_need_the_right() {
         for frame in [&hello[..], &request, b"\x04data"] {
             link.receive(&whole_frame(Lane::Bulk, frame));
         }
-        let output = std::iter::from_fn(|| block_on(poll_fn(|it| link.poll_output(it))));
+        let output = std::iter::from_fn(|| block_on(poll_fn(|context| link.poll_output(context))));
         let output = String::from_utf8_lossy(&Vec::from_iter(output.flatten())).into_owned();
         assert!(output.contains(expected), "{request:?}: {output:?}");
         assert!(!cluster.dir(0).join("upload").exists());

@@ -140,7 +140,9 @@ fn several_founders_end_in_one_cluster() {
     assert!(a != b && b != c && a != c);
     let puts = [0, 1, 2].map(|member| begin(cluster.store_at(member).put(name(member), "v")));
 
-    (0..3).for_each(|member| cluster.network().end_outage(&address(member)));
+    for member in 0..3 {
+        cluster.network().end_outage(&address(member));
+    }
     let [a, b, c] = puts.map(|put| block_on(put).unwrap().header.cluster);
     assert!(a == b && b == c);
     cluster.settle(3);
@@ -158,18 +160,28 @@ fn replicas_found_by_themselves_only_if_all_are_empty() {
         let config = cluster.config(member).seeds(["store"]).voters(2);
         cluster.start_with(member, config.found_if_all_empty(true)).wait().unwrap();
     };
-    (0..2).for_each(start);
+    for member in 0..2 {
+        start(member);
+    }
     let reason = "needs all of its replicas once, and the seeds [\"store\"] have not answered";
-    (0..2).for_each(|member| assert_unavailable(&cluster, member, reason));
+    for member in 0..2 {
+        assert_unavailable(&cluster, member, reason);
+    }
     start(2);
     let id = cluster.store_at(2).put("k", "v").wait().unwrap().header.cluster;
     cluster.at(0).members().set_voters(3).wait().unwrap();
     cluster.settle(3);
 
-    (0..2).for_each(|member| cluster.wipe(member).wait().unwrap());
-    (0..2).for_each(start);
+    for member in 0..2 {
+        cluster.wipe(member).wait().unwrap();
+    }
+    for member in 0..2 {
+        start(member);
+    }
     assert_unavailable(&cluster, 0, &format!("cluster {id} has no leader"));
-    (0..2).for_each(|member| assert_no_data(&cluster.dir(member)));
+    for member in 0..2 {
+        assert_no_data(&cluster.dir(member));
+    }
 }
 
 /// `BST-25`, `BST-8`
@@ -180,8 +192,12 @@ fn two_wiped_members_leave_no_quorum_until_an_operator_founds_anew() {
     let cluster = found(3);
     let old = cluster.store_at(2).put("k", "v").wait().unwrap().header.cluster;
     cluster.stop(2).wait().unwrap();
-    (0..2).for_each(|member| cluster.wipe(member).wait().unwrap());
-    (0..2).for_each(|member| cluster.start(member).wait().unwrap());
+    for member in 0..2 {
+        cluster.wipe(member).wait().unwrap();
+    }
+    for member in 0..2 {
+        cluster.start(member).wait().unwrap();
+    }
     assert_unavailable(&cluster, 0, "no replica that has answered has data");
 
     cluster.start(2).wait().unwrap();
@@ -194,7 +210,9 @@ fn two_wiped_members_leave_no_quorum_until_an_operator_founds_anew() {
         assert!(wait_for_obstacle(&cluster, member, reason).contains(REMEDY));
         assert_unavailable(&cluster, member, reason);
     }
-    (0..2).for_each(|member| assert_no_data(&cluster.dir(member)));
+    for member in 0..2 {
+        assert_no_data(&cluster.dir(member));
+    }
     assert!(contents(&cluster.dir(2)) == files, "a file of the last member was changed");
 
     let backup = cluster.path("backup");

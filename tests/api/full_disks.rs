@@ -58,7 +58,7 @@ impl SmallDisks {
 impl Drop for SmallDisks {
     fn drop(&mut self) {
         for dir in &self.0 {
-            drop(Command::new("umount").arg("-l").arg(dir).output());
+            let _ = Command::new("umount").arg("-l").arg(dir).output();
         }
     }
 }
@@ -87,7 +87,9 @@ fn a_full_disk_halts_nothing() {
         config.segment_bytes(SEGMENT_BYTES).snapshot_count(20).retain_revisions(10)
     });
     let Some(disks) = SmallDisks::mount(&cluster, 3) else { return };
-    (0..3).for_each(|member| cluster.start(member).wait().unwrap());
+    for member in 0..3 {
+        cluster.start(member).wait().unwrap();
+    }
     wait_for_founding(&cluster);
     let is_full = |member: usize| cluster.at(member).status().disk.is_full;
 
@@ -122,7 +124,8 @@ fn a_full_disk_halts_nothing() {
     assert!(results.iter().all(is_ok_or_full), "{results:?}");
     cluster.wait_until("the third member lists the full ones", || {
         let list = cluster.at(3 - first - second).members().list_local().wait().unwrap();
-        [first, second].map(|it| list.get(cluster.id(it)).unwrap().is_disk_full) == [true; 2]
+        [first, second].map(|member| list.get(cluster.id(member)).unwrap().is_disk_full)
+            == [true; 2]
     });
     assert!(value(&store, "k").is_some());
     let lease = session.lease();
@@ -131,13 +134,17 @@ fn a_full_disk_halts_nothing() {
     client.keep_alive(lease).wait().unwrap();
 
     // There is room again.
-    [first, second].into_iter().for_each(|member| disks.free(member));
+    for member in [first, second] {
+        disks.free(member);
+    }
     put_until(&store, || !is_full(first) && !is_full(second));
     put_until(&store, || store.put("l", "v").wait().is_ok());
     assert!(!session.is_lost());
     assert!((0..3).all(|member| cluster.at(member).status().halted.is_none()));
     cluster.assert_equal_hashes();
-    (0..3).for_each(|member| cluster.stop(member).wait().unwrap());
+    for member in 0..3 {
+        cluster.stop(member).wait().unwrap();
+    }
 }
 
 /// Without file descriptors, the log continues in its open file, and snapshots are taken later.

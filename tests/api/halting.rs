@@ -35,7 +35,9 @@ fn nothing_is_acknowledged_before_a_quorum_synced() {
     let store = cluster.store_at(leader);
     store.put("before", "v").wait().unwrap();
 
-    followers.iter().for_each(|follower| switches[*follower].block_syncs());
+    for follower in &followers {
+        switches[*follower].block_syncs();
+    }
     let mut put = store.put("held", "v");
     assert!(poll(&mut put).is_pending());
     for follower in &followers {
@@ -98,7 +100,7 @@ fn the_others_continue_without_a_halted_member() {
     let leader = cluster.leader();
     switches[leader].fail_syncs("injected failure of the disk");
     // This write fails. It may have been applied nevertheless, so the result is ignored.
-    drop(cluster.store_at(leader).put("k", "v").wait());
+    let _ = cluster.store_at(leader).put("k", "v").wait();
     let store = cluster.store_at((leader + 1) % 3);
     store.put("k", "w").wait().unwrap();
     assert_eq!(value(&store, "k").as_deref(), Some(&b"w"[..]));

@@ -38,7 +38,9 @@ fn files(cluster: &LocalCluster, member: usize) -> FileContents {
 
 fn found_with_log_dirs() -> LocalCluster {
     let cluster = unfounded(3);
-    (0..3).for_each(|member| cluster.start_with(member, config(&cluster, member)).wait().unwrap());
+    for member in 0..3 {
+        cluster.start_with(member, config(&cluster, member)).wait().unwrap();
+    }
     cluster.at(0).found().wait().unwrap();
     cluster.settle(3);
     cluster
@@ -213,8 +215,10 @@ fn a_member_without_room_beside_its_old_files_names_them_and_waits() {
     for text in [&cluster.dir(2).display().to_string(), "needs about 400", "*.aside-*"] {
         assert!(obstacle.contains(text), "{obstacle}");
     }
-    let aside = disk.paths().into_iter().filter(|it| it.to_str().unwrap().contains(".aside-"));
-    aside.for_each(|path| disk.delete(&path));
+    let aside = disk.paths().into_iter().filter(|path| path.to_str().unwrap().contains(".aside-"));
+    for path in aside {
+        disk.delete(&path);
+    }
     cluster.settle(3);
     assert!(value(&cluster.store_at(2), "7").is_some());
 }

@@ -19,14 +19,14 @@ const TTL: Duration = Duration::from_secs(600);
 fn segments(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir.join("wal")).unwrap().map(|entry| entry.unwrap().path());
     let mut paths: Vec<_> =
-        paths.filter(|it| it.extension().is_some_and(|it| it == "wal")).collect();
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "wal")).collect();
     paths.sort();
     paths
 }
 
 fn keys(state: &StoredState) -> Vec<String> {
     let keys = state.keys(.., None).unwrap();
-    keys.map(|it| String::from_utf8(it.key.to_vec()).unwrap()).collect()
+    keys.map(|key| String::from_utf8(key.key.to_vec()).unwrap()).collect()
 }
 
 fn damage(inspector: &Inspector) -> Vec<Damage> {
@@ -46,7 +46,9 @@ fn cut_off_leader<T, F: Future<Output = quorate::Result<T>> + Unpin>(
     let cluster = open_with(3, |_, config| config.election_timeout(Duration::from_secs(4)));
     let [leader, followers @ ..] = cluster.roles();
     prepare(&cluster.store_at(leader));
-    followers.into_iter().for_each(|follower| cluster.crash(follower).wait().unwrap());
+    for follower in followers {
+        cluster.crash(follower).wait().unwrap();
+    }
     let dir = cluster.dir(leader);
     let write = begin(write(&cluster.store_at(leader)));
     cluster.wait_until("the entry is in the log", || {
@@ -62,9 +64,13 @@ fn cut_off_leader<T, F: Future<Output = quorate::Result<T>> + Unpin>(
 fn member_with_snapshot(segment_bytes: u64) -> LocalCluster {
     let cluster =
         open_with(1, move |_, config| config.snapshot_count(120).segment_bytes(segment_bytes));
-    (100..225).for_each(|key| put_numbered(&cluster.store_at(0), key));
+    for key in 100..225 {
+        put_numbered(&cluster.store_at(0), key);
+    }
     cluster.wait_until("a snapshot", || cluster.at(0).status().disk.snapshot_index.get() >= 100);
-    (225..300).for_each(|key| put_numbered(&cluster.store_at(0), key));
+    for key in 225..300 {
+        put_numbered(&cluster.store_at(0), key);
+    }
     cluster.stop(0).wait().unwrap();
     cluster
 }
@@ -78,7 +84,7 @@ fn edit_log(dir: &Path, key: usize, change: impl FnOnce(&mut Vec<u8>, usize)) {
     let text = format!("<{key}>");
     let found = segments(dir).into_iter().find_map(|path| {
         let bytes = fs::read(&path).unwrap();
-        let at = bytes.windows(text.len()).position(|it| it == text.as_bytes())?;
+        let at = bytes.windows(text.len()).position(|window| window == text.as_bytes())?;
         Some((path, bytes, at))
     });
     let (path, mut bytes, at) = found.unwrap();
@@ -138,8 +144,9 @@ fn a_snapshot_after_the_end_of_the_log_is_reported_and_used() {
 #[test]
 fn a_damaged_snapshot_counts_as_damage_after_the_open() {
     let cluster = member_with_snapshot(1 << 20);
-    let paths = fs::read_dir(cluster.dir(0).join("snap")).unwrap().map(|it| it.unwrap().path());
-    let snapshot = paths.filter(|it| it.extension().unwrap() == "snapshot").max().unwrap();
+    let paths =
+        fs::read_dir(cluster.dir(0).join("snap")).unwrap().map(|entry| entry.unwrap().path());
+    let snapshot = paths.filter(|path| path.extension().unwrap() == "snapshot").max().unwrap();
     fs::write(snapshot, "damaged").unwrap();
     assert_eq!(keys(&Inspector::open(cluster.dir(0)).unwrap().state().unwrap()).len(), 200);
     cluster.start(0).wait().unwrap();
@@ -149,7 +156,9 @@ fn a_damaged_snapshot_counts_as_damage_after_the_open() {
 #[test]
 fn a_rescue_has_an_uncommitted_write_only_on_request() {
     let (_cluster, dir) = cut_off_leader(
-        |store| drop(store.put("committed", "1").wait().unwrap()),
+        |store| {
+            store.put("committed", "1").wait().unwrap();
+        },
         |store| store.put("uncommitted", "2"),
     );
     let mut last = None;
@@ -179,7 +188,7 @@ fn a_lock_is_held_until_the_last_step_of_its_deletion() {
         // One log entry makes up to 5,000 changes.
         for batch in 1..=60 {
             let puts: Vec<_> =
-                (0..100).map(|it| Op::put(format!("key/{batch}/{it}"), "")).collect();
+                (0..100).map(|key| Op::put(format!("key/{batch}/{key}"), "")).collect();
             store.txn().then(puts).wait().unwrap();
         }
     };
@@ -218,10 +227,10 @@ async fn locks_lists_the_holders_and_waiters_of_each_kind() -> anyhow::Result<()
     let locks = Inspector::open(cluster.dir(0))?.state()?.locks()?;
     let listed: Vec<_> = locks
         .iter()
-        .map(|it| {
-            let turn = sessions.iter().position(|session| session.lease() == it.contender.lease);
-            let role = if it.is_holder { "holds" } else { "waits" };
-            format!("{} {} {} {role}", it.name.escape_ascii(), it.kind, turn.unwrap())
+        .map(|lock| {
+            let turn = sessions.iter().position(|session| session.lease() == lock.contender.lease);
+            let role = if lock.is_holder { "holds" } else { "waits" };
+            format!("{} {} {} {role}", lock.name.escape_ascii(), lock.kind, turn.unwrap())
         })
         .collect();
     let expected = [
@@ -233,7 +242,7 @@ async fn locks_lists_the_holders_and_waiters_of_each_kind() -> anyhow::Result<()
         "table reader 0 holds, table reader 1 holds, table writer 2 waits",
     ];
     assert_eq!(listed.join(", "), expected.join(", "));
-    assert!(locks.iter().all(|it| it.contender.member_name.as_deref() == Some("m0")));
+    assert!(locks.iter().all(|lock| lock.contender.member_name.as_deref() == Some("m0")));
     Ok(())
 }
 
@@ -246,7 +255,7 @@ fn a_torn_write_is_not_damage() {
     let mut bytes = fs::read(&segment).unwrap();
     cluster.stop(0).wait().unwrap();
     // The second half of the value has not reached the disk.
-    let start = bytes.windows(8).position(|it| it == b"TTTTTTTT").unwrap();
+    let start = bytes.windows(8).position(|window| window == b"TTTTTTTT").unwrap();
     bytes[(start + 10_000).next_multiple_of(4096)..].fill(0);
     fs::write(&segment, bytes).unwrap();
 
@@ -268,7 +277,7 @@ fn a_segment_that_cannot_be_opened_ends_the_salvaged_state() {
     std::os::unix::fs::symlink("nowhere", segment).unwrap();
 
     let inspector = Inspector::open(cluster.dir(0)).unwrap();
-    assert!(damage(&inspector).iter().any(|it| it.path == *segment));
+    assert!(damage(&inspector).iter().any(|damage| damage.path == *segment));
     assert!(inspector.state().unwrap_err().is_corrupt());
     let state = salvage(&cluster.dir(0));
     let keys = keys(&state);

@@ -311,7 +311,9 @@ fn mortal_store(cluster: &LocalCluster, via: Via) -> (Store, Box<dyn FnOnce() + 
     let crash = move || {
         is_dead.store(true, Ordering::SeqCst);
         connector.cut();
-        cluster.wait_until("the end", || client.get("any").wait().is_err_and(|it| it.is_refused()));
+        cluster.wait_until("the end", || {
+            client.get("any").wait().is_err_and(|error| error.is_refused())
+        });
     };
     (store, Box::new(crash))
 }

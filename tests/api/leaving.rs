@@ -53,13 +53,17 @@ fn the_last_voter_closes_and_stays_a_member() {
 fn a_member_without_a_quorum_closes_and_stays_a_member() {
     let cluster = found(2);
     let before = summary(&cluster.list());
-    (0..2).for_each(|member| cluster.crash(member).wait().unwrap());
+    for member in 0..2 {
+        cluster.crash(member).wait().unwrap();
+    }
     cluster.start(1).wait().unwrap();
     let error = cluster.at(1).leave(SOON * 8).wait().unwrap_err();
     assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
     assert!(cluster.store_at(1).get("k").wait().unwrap_err().is_closed());
     cluster.crash(1).wait().unwrap();
-    (0..2).for_each(|member| cluster.start(member).wait().unwrap());
+    for member in 0..2 {
+        cluster.start(member).wait().unwrap();
+    }
     assert_eq!(summary(&cluster.settle(2)), before);
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn has_warned(node: &Node, texts: &[&str]) -> bool {
     EVENTS.lock().iter().any(|(level, fields)| {
         *level == Level::WARN
             && fields.contains(&source)
-            && texts.iter().all(|it| fields.contains(it))
+            && texts.iter().all(|text| fields.contains(text))
     })
 }
 

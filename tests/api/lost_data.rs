@@ -37,7 +37,7 @@ fn a_wiped_member_returns_with_a_new_id() {
     assert_eq!(value(&cluster.store_at(member), "k").unwrap(), b"v");
     let list = cluster.settle(3);
     let id = cluster.id(member);
-    assert_eq!((list.get(old), list.named(&name(member)).map(|it| it.id)), (None, Some(id)));
+    assert_eq!((list.get(old), list.named(&name(member)).map(|info| info.id)), (None, Some(id)));
     assert_eq!(cluster.at(member).status().healings, 1);
     assert_eq!(warnings(&cluster, member, "its data directory is empty"), 1);
 

@@ -106,7 +106,7 @@ fn a_call_with_an_unknown_outcome_can_be_repeated() {
     let [_, caller, other] = cluster.roles();
     let members = cluster.at(caller).members();
     let invite = || members.invite_learner("m3", "m3:1");
-    let id = repeat_after_unknown((&cluster, caller), invite, |it| it.members.len() == 4);
+    let id = repeat_after_unknown((&cluster, caller), invite, |list| list.members.len() == 4);
     cluster.start(3).wait().unwrap();
     cluster.at(3).wait_ready(TIMEOUT).wait().unwrap();
     cluster.network().add_address("m3:1", "m3:2");
@@ -151,7 +151,7 @@ fn concurrent_changes_are_made_one_after_the_other() {
 /// `MEM-1`, `MEM-5`, `BST-10`
 #[test]
 fn the_list_describes_each_member() {
-    let cluster = found_with(1, |it| it.autopilot(false).promotion_delay(TIMEOUT * 10));
+    let cluster = found_with(1, |config| config.autopilot(false).promotion_delay(TIMEOUT * 10));
     let members = cluster.at(0).members();
     let id = succeed(|| members.invite("m1", "m1:1"));
     let describe = |members: &Members| members.list_local().wait().unwrap().named("m1").cloned();
@@ -180,7 +180,9 @@ fn the_list_describes_each_member() {
     assert_eq!(cluster.at(1).members().list().wait().unwrap().leader, Some(cluster.id(0)));
 
     cluster.crash(1).wait().unwrap();
-    (0..5).for_each(|_| drop(cluster.store_at(0).put("k", "v").wait().unwrap()));
+    for _ in 0..5 {
+        cluster.store_at(0).put("k", "v").wait().unwrap();
+    }
     cluster.wait_until("member 1 is unreachable", || {
         describe(&members).unwrap().promotion_delay == Some(PromotionDelay::Unreachable)
     });
@@ -406,8 +408,9 @@ fn the_settings_of_members_are_read_from_a_file() {
     cluster.start_with(0, a.promotion_delay(SOON)).wait().unwrap();
     cluster.start_with(1, b).wait().unwrap();
     wait_for_list(&cluster.at(1), |list| {
-        list.named("m1")
-            .is_some_and(|it| it.role == MemberRole::Standby && it.zone.as_deref() == Some("x"))
+        list.named("m1").is_some_and(|info| {
+            info.role == MemberRole::Standby && info.zone.as_deref() == Some("x")
+        })
     });
 
     cluster.crash(1).wait().unwrap();

@@ -73,8 +73,13 @@ fn each_kind_and_name_has_its_own_keys_and_its_own_grant(via: Via) -> Result<()>
         for name in NAMES {
             let restricted = store.restricted(grant(Access::none(), name));
             let session = restricted.session(TTL).wait()?;
-            let others = KINDS.iter().flat_map(|it| NAMES.map(|name| (it.0, name, it.2)));
-            for (other, other_name, acquire) in others.filter(|it| (it.0, it.1) != (kind, name)) {
+            let others = KINDS
+                .iter()
+                .flat_map(|&(kind, _, acquire)| NAMES.map(|name| (kind, name, acquire)));
+            for (other, other_name, acquire) in others {
+                if other == kind && other_name == name {
+                    continue;
+                }
                 let error = acquire(&restricted, &session, other_name).err().expect("denied");
                 let text = format!("the keys of the {other} \"{other_name}\" in the scope \"t/\"");
                 assert!(

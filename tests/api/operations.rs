@@ -230,7 +230,9 @@ fn a_backup_is_restored() {
     add_voter(&old);
     old.store_at(0).put("k", "v").wait().unwrap();
     assert_eq!(back_up(&old.at(1), &old.path("backup")).unwrap().keys, 1);
-    (0..2).for_each(|member| old.crash(member).wait().unwrap());
+    for member in 0..2 {
+        old.crash(member).wait().unwrap();
+    }
 
     let new = restored(&old.path("backup"));
     assert_eq!(value(&new.store_at(1), "k").unwrap(), b"v");
@@ -249,13 +251,17 @@ fn the_data_is_rescued_after_the_loss_of_the_quorum() {
     old.store_at(leader).put("k", "v").wait().unwrap();
     let lost: Vec<_> = others.collect();
     let id = old.id(lost[0]);
-    lost.into_iter().for_each(|member| old.wipe(member).wait().unwrap());
+    for member in lost {
+        old.wipe(member).wait().unwrap();
+    }
     // No change of the members helps now.
     assert!(old.at(leader).members().remove(id).wait_timeout(SOON).unwrap_err().is_timeout());
 
     let file = old.path("rescued");
     assert_eq!(rescue(&[&old.at(leader), &old.at(lagging)], &file).unwrap().keys, 1);
-    [leader, lagging].into_iter().for_each(|member| old.crash(member).wait().unwrap());
+    for member in [leader, lagging] {
+        old.crash(member).wait().unwrap();
+    }
     let new = restored(&file);
     assert_eq!(value(&new.store_at(0), "k").unwrap(), b"v");
     new.store_at(0).put("k", "w").wait().unwrap();

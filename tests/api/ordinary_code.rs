@@ -69,7 +69,9 @@ async fn a_transaction_takes_a_list_of_conditions(via: Via) -> anyhow::Result<()
     assert!(store.txn().when(free.clone()).then(Op::put("b", "1")).await?.succeeded());
     assert!(!store.txn().when(free).then(Op::put("a", "1")).await?.succeeded());
     assert!(store.txn().when([Compare::absent("a"), Compare::exists("b")]).await?.succeeded());
-    assert!(!store.txn().when(["b", "a"].iter().map(|it| Compare::exists(*it))).await?.succeeded());
+    assert!(
+        !store.txn().when(["b", "a"].iter().map(|key| Compare::exists(*key))).await?.succeeded()
+    );
     Ok(())
 }
 
@@ -221,7 +223,8 @@ async fn a_typed_watcher_decodes_each_event(via: Via) -> anyhow::Result<()> {
 /// Writes a reserved key of the whole store, and one of the scope `b/`.
 async fn put_reserved_keys(store: &Store) -> quorate::Result<()> {
     let keys = [&b"\xffquorate/lock/l/1"[..], b"b/\xffquorate/lock/l/1"];
-    store.txn().then(keys.map(|key| Op::put(key, "no number"))).await.map(drop)
+    store.txn().then(keys.map(|key| Op::put(key, "no number"))).await?;
+    Ok(())
 }
 
 /// HLP-20

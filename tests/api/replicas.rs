@@ -99,10 +99,10 @@ pub(crate) fn wait_for_halt(node: &Node) -> Error {
 
 /// Returns the replicated part of a list, without the measurements of the leader.
 pub(crate) fn summary(list: &MemberList) -> String {
-    let line = |it: &MemberInfo| {
+    let line = |member: &MemberInfo| {
         format!(
             "{} {} at {}: {}, replaces {:?}\n",
-            it.id, it.name, it.address, it.role, it.replaces
+            member.id, member.name, member.address, member.role, member.replaces
         )
     };
     format!("{}version {}", list.members.iter().map(line).collect::<String>(), list.version)

@@ -27,7 +27,8 @@ const TTL: Duration = Duration::from_secs(600);
 async fn wait_for_members(watcher: &mut GroupWatcher, expected: &[&str]) -> anyhow::Result<()> {
     loop {
         let members = tokio::time::timeout(TIMEOUT, watcher.next()).await?.unwrap()?;
-        let texts = members.iter().map(|it| format!("{}={}", it.name, it.value_str().unwrap()));
+        let texts =
+            members.iter().map(|member| format!("{}={}", member.name, member.value_str().unwrap()));
         if texts.eq(expected.iter().copied()) {
             return Ok(());
         }
@@ -74,7 +75,7 @@ async fn wait_for_owners(
 ) -> anyhow::Result<Vec<ShardOwner>> {
     loop {
         let owners = tokio::time::timeout(TIMEOUT, watcher.next()).await?.unwrap()?;
-        let letters = owners.iter().map(|owner| owner.as_ref().map_or("-", |it| &it.worker));
+        let letters = owners.iter().map(|owner| owner.as_ref().map_or("-", |owner| &owner.worker));
         if letters.collect::<String>() == expected {
             return Ok(owners.into_iter().flatten().collect());
         }

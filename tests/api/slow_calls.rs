@@ -40,7 +40,7 @@ fn wait_for_warning(store: &Store, texts: &[&str]) {
     loop {
         store.put("k", "v").timeout(THRESHOLD + THRESHOLD / 4).wait().unwrap_err();
         let log = String::from_utf8(log.0.lock().clone()).unwrap();
-        let mut warnings = log.lines().filter(|it| it.contains("checkout{order=17}"));
+        let mut warnings = log.lines().filter(|line| line.contains("checkout{order=17}"));
         if warnings.any(|line| texts.iter().all(|text| line.contains(text))) {
             return;
         }
@@ -63,7 +63,7 @@ fn a_slow_disk_is_named_in_the_span_of_the_caller_in_a_timeout_and_in_an_alarm()
     let error = store.put("k", "v").timeout(THRESHOLD).wait().unwrap_err();
     assert_says(&error, "waited for the disk");
     let alarms = cluster.at(0).monitor().overview().wait().unwrap().node.alarms;
-    assert!(alarms.iter().any(|it| it.problem.ends_with("for the disk")), "{alarms:?}");
+    assert!(alarms.iter().any(|alarm| alarm.problem.ends_with("for the disk")), "{alarms:?}");
     faults.unblock_syncs();
 }
 
@@ -71,11 +71,15 @@ fn a_slow_disk_is_named_in_the_span_of_the_caller_in_a_timeout_and_in_an_alarm()
 fn a_timeout_names_the_quorum_if_the_disks_of_the_others_are_slow() {
     let (cluster, faults) = open_with_faulty_disks();
     let leader = cluster.leader();
-    let others = || faults.iter().enumerate().filter(|(at, _)| *at != leader).map(|it| it.1);
-    others().for_each(|it| it.block_syncs());
+    let others = || faults.iter().enumerate().filter(|(at, _)| *at != leader).map(|(_, disk)| disk);
+    for disk in others() {
+        disk.block_syncs();
+    }
     let error = cluster.store_at(leader).put("k", "v").timeout(THRESHOLD * 3).wait().unwrap_err();
     assert_says(&error, "waited for a quorum");
-    others().for_each(|it| it.unblock_syncs());
+    for disk in others() {
+        disk.unblock_syncs();
+    }
 }
 
 #[test]
@@ -85,5 +89,8 @@ fn waiting_for_a_new_cluster_is_no_alarm() {
     let node = cluster.at(0);
     node.store().put("k", "v").timeout(THRESHOLD + THRESHOLD / 4).wait().unwrap_err();
     let alarms = node.monitor().overview().wait().unwrap().node.alarms;
-    assert_eq!(Vec::from_iter(alarms.iter().map(|it| &*it.problem)), ["this node is not ready"]);
+    assert_eq!(
+        Vec::from_iter(alarms.iter().map(|alarm| &*alarm.problem)),
+        ["this node is not ready"]
+    );
 }

@@ -54,8 +54,12 @@ fn a_reopened_member_does_not_show_the_past() {
 fn a_member_that_was_closed_needs_no_leader_to_show_its_state() {
     let cluster = open(3);
     let last = cluster.store_at(0).put("k", "v").wait().unwrap().header.revision;
-    (0..3).for_each(|member| cluster.catch_up(member));
-    (0..3).for_each(|member| cluster.stop(member).wait().unwrap());
+    for member in 0..3 {
+        cluster.catch_up(member);
+    }
+    for member in 0..3 {
+        cluster.stop(member).wait().unwrap();
+    }
     for member in 0..3 {
         cluster.start(member).wait().unwrap();
         let read = cluster.store_at(member).get("k").serializable().wait().unwrap();
@@ -73,7 +77,9 @@ fn a_member_becomes_ready_with_a_leader() {
     cluster.stop(away).wait().unwrap();
     let others = cluster.running();
     let last = cluster.store_at(others[0]).put("k", "v").wait().unwrap().header.revision;
-    others.iter().for_each(|member| cluster.stop(*member).wait().unwrap());
+    for member in &others {
+        cluster.stop(*member).wait().unwrap();
+    }
 
     cluster.start(away).wait().unwrap();
     let soon = Duration::from_millis(20);
@@ -81,7 +87,9 @@ fn a_member_becomes_ready_with_a_leader() {
     let error = futures_executor::block_on(cluster.at(away).wait_ready(soon)).unwrap_err();
     assert!(error.is_timeout() && error.to_string().contains("no leader"), "{error}");
     let ready = cluster.at(away).wait_ready(TIMEOUT);
-    others.iter().for_each(|member| cluster.start(*member).wait().unwrap());
+    for member in &others {
+        cluster.start(*member).wait().unwrap();
+    }
     futures_executor::block_on(ready).unwrap();
     assert!(cluster.at(away).status().raft.leader.is_some());
     let read = cluster.store_at(away).get("k").serializable().wait().unwrap();

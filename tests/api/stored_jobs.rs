@@ -45,7 +45,7 @@ pub(crate) fn assert_job_in_each_state(queue: &Queue) {
     ] {
         let job = queue.info(id).wait().unwrap().unwrap();
         // The time of the test is less than five minutes.
-        let remaining = job.remaining.map(|it| it.as_secs().div_ceil(300));
+        let remaining = job.remaining.map(|remaining| remaining.as_secs().div_ceil(300));
         assert_eq!((job.state, remaining), (state, hours.map(|hours| hours * 12)), "{job:?}");
         assert_eq!(job.last_error.as_deref(), (id == "dead").then_some("the reason"));
         assert_eq!(job.priority, if id == "ready" { 7 } else { 0 });

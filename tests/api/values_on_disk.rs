@@ -35,7 +35,8 @@ pub(crate) fn on_disk(config: Config) -> Config {
 
 fn fill(store: &Store, keys: std::ops::Range<usize>) {
     for batch in keys.collect::<Vec<_>>().chunks(BATCH) {
-        let puts: Vec<_> = batch.iter().map(|it| Op::put(key(*it), value_of(*it))).collect();
+        let puts: Vec<_> =
+            batch.iter().map(|number| Op::put(key(*number), value_of(*number))).collect();
         store.txn().then(puts).wait().unwrap();
     }
 }
@@ -64,13 +65,17 @@ fn cold_cluster(
 
 fn history_files(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir.join("snap")).unwrap().map(|entry| entry.unwrap().path());
-    let mut paths: Vec<_> = paths.filter(|it| it.extension().unwrap() == "history").collect();
+    let mut paths: Vec<_> = paths.filter(|path| path.extension().unwrap() == "history").collect();
     paths.sort();
     paths
 }
 
 fn history_bytes(dir: &Path) -> u64 {
-    history_files(dir).iter().filter_map(|path| fs::metadata(path).ok()).map(|it| it.len()).sum()
+    history_files(dir)
+        .iter()
+        .filter_map(|path| fs::metadata(path).ok())
+        .map(|metadata| metadata.len())
+        .sum()
 }
 
 fn overwrite(path: &Path, offset: usize, bytes: &[u8]) {
@@ -97,7 +102,8 @@ fn assert_values<'a>(
 ) {
     let found: Vec<_> =
         kvs.into_iter().map(|kv| (kv.key().to_vec(), kv.value().to_vec())).collect();
-    let expected: Vec<_> = numbers.map(|it| (key(it).into_bytes(), value_of(it))).collect();
+    let expected: Vec<_> =
+        numbers.map(|number| (key(number).into_bytes(), value_of(number))).collect();
     assert!(found == expected, "{} keys differ from the {} expected", found.len(), expected.len());
 }
 
@@ -130,7 +136,8 @@ fn every_read_returns_values_from_the_disk() {
     for is_mapped in [false, true] {
         // Only the default disk maps files.
         let configure = move |config| on_disk(config).map_history_files(is_mapped);
-        let cluster = LocalCluster::open_with(1, move |it| configure(it).request_timeout(TIMEOUT));
+        let cluster =
+            LocalCluster::open_with(1, move |config| configure(config).request_timeout(TIMEOUT));
         let cluster = cluster.wait().unwrap();
         fill(&cluster.store_at(0), 0..5000);
         evict(&cluster, &[0]);
@@ -232,7 +239,9 @@ fn a_read_and_an_entry_wait_for_the_repair_of_their_value() {
     let [leader, follower, _] = cluster.roles();
     damage_value(&cluster.dir(follower), 10);
     assert_eq!(value(&cluster.store_at(follower), key(10)).unwrap(), value_of(10));
-    [leader, follower].into_iter().for_each(|member| damage_value(&cluster.dir(member), 150));
+    for member in [leader, follower] {
+        damage_value(&cluster.dir(member), 150);
+    }
     let condition = Compare::value(key(150)).equals(value_of(150));
     let txn = cluster.store_at(3 - leader - follower).txn().when(condition).then(Op::put("k", "v"));
     assert!(txn.wait().unwrap().succeeded());
@@ -251,7 +260,9 @@ fn damage_file(path: &Path, number: usize, rng: &mut fastrand::Rng) -> bool {
         120 => return fs::remove_file(path).is_ok(),
         240 => return file.set_len(at as u64).is_ok(),
         0..25 => bytes[at..].iter().take(512).map(|byte| u8::from(*byte == 0)).collect(),
-        25..50 => bytes[at..].iter().take(rng.usize(1..4096)).map(|it| it ^ rng.u8(1..)).collect(),
+        25..50 => {
+            bytes[at..].iter().take(rng.usize(1..4096)).map(|byte| byte ^ rng.u8(1..)).collect()
+        }
         _ => vec![bytes[at] ^ 1 << rng.u32(..8)],
     };
     file.seek(SeekFrom::Start(at as u64)).and_then(|_| file.write_all(&changed)).is_ok()
@@ -285,7 +296,11 @@ fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
             let read = cluster.store_at(member).range(KeyRange::prefix("key/")).serializable();
             assert_values(&read.wait().unwrap().kvs, 0..KEYS);
         };
-        (0..3).filter(|_| rng.bool()).for_each(read_all);
+        for member in 0..3 {
+            if rng.bool() {
+                read_all(member);
+            }
+        }
         for (member, path) in &damaged {
             let node = cluster.at(*member);
             let dir = cluster.dir(*member);
@@ -308,7 +323,10 @@ fn damage_below_the_cache_is_found_and_repaired_from_the_cache() {
         config.vfs(disk.clone()).scrub_interval(Duration::from_millis(10)).max_snapshots(1)
     });
     let files = history_files(&cluster.dir(0));
-    let largest = files.iter().max_by_key(|it| fs::metadata(it).map_or(0, |it| it.len())).unwrap();
+    let largest = files
+        .iter()
+        .max_by_key(|path| fs::metadata(path).map_or(0, |metadata| metadata.len()))
+        .unwrap();
     faults.rot(largest);
     cluster.wait_until("the rewrite", || !largest.exists());
     assert!(cluster.at(0).status().disk.damages > 0);
@@ -324,7 +342,9 @@ fn a_response_that_is_too_large_for_a_client_reads_no_value() {
         cluster.store_at(0).put(key(number), vec![7; 900_000]).wait().unwrap();
     }
     evict(&cluster, &[0]);
-    history_files(&cluster.dir(0)).iter().for_each(|path| drop(fs::remove_file(path)));
+    for path in history_files(&cluster.dir(0)) {
+        let _ = fs::remove_file(path);
+    }
     let client = cluster.connect(&[0], "worker", Access::all());
     let all = KeyRange::prefix("key/");
     let errors = [
@@ -366,7 +386,7 @@ fn a_follower_beyond_the_log_keeps_its_files_and_loses_deleted_keys() {
 #[test]
 fn the_directory_shrinks_after_a_compaction_without_further_writes() {
     let config = |config: Config| hasty(config).snapshot_count(1000).snapshot_log_bytes(256 << 10);
-    let cluster = open_with(1, move |_, it| config(it));
+    let cluster = open_with(1, move |_, base| config(base));
     let store = cluster.store_at(0);
     let dir = cluster.dir(0);
     fill(&store, 0..20_000);
@@ -385,7 +405,7 @@ fn a_backup_has_the_values_on_disk_and_a_new_cluster_leaves_them_there() {
     let cluster = cold_cluster(1, 1000, |config| config);
     let path = cluster.dir(0).with_extension("backup");
     cluster.at(0).backup(&path).wait().unwrap();
-    let restored = prepare(1, |_, it| on_disk(it).found_if_all_empty(false));
+    let restored = prepare(1, |_, config| on_disk(config).found_if_all_empty(false));
     restored.start(0).wait().unwrap();
     restored.at(0).found_from(&path).wait().unwrap();
     assert_values(

@@ -46,9 +46,10 @@ fn closing_parenthesis(code: &str, from: usize) -> usize {
 fn check_log_events(tree: &SourceTree) -> Vec<String> {
     let page = tree.get(PAGE).map_or("", |page| &page.text);
     let shipped = ["src/", "crates/quorate-tcp/src/"];
-    let files = tree.rust().filter(|file| shipped.iter().any(|it| file.path.starts_with(it)));
+    let files =
+        tree.rust().filter(|file| shipped.iter().any(|folder| file.path.starts_with(folder)));
     let logged: BTreeMap<String, String> = files.flat_map(logged_events).collect();
-    let rows = || page.lines().filter(|line| LEVELS.iter().any(|it| is_row_of(line, it)));
+    let rows = || page.lines().filter(|line| LEVELS.iter().any(|level| is_row_of(line, level)));
     let missing = logged.iter().filter(|(event, _)| !rows().any(|row| row.starts_with(&**event)));
     let mut errors: Vec<String> =
         missing.map(|(event, place)| format!("{place}: {PAGE} has no row {event}")).collect();

@@ -116,7 +116,9 @@ fn check_links(tree: &SourceTree, page: &str, text: &str) -> Vec<String> {
         let mut path: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
         for part in target.split('/') {
             match part {
-                ".." => drop(path.pop()),
+                ".." => {
+                    path.pop();
+                }
                 "." | "" => {}
                 _ => path.push(part),
             }

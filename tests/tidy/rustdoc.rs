@@ -51,7 +51,7 @@ fn check_guides(tree: &SourceTree, reports: &[(&str, &str)]) -> Vec<String> {
     let mut labels = Vec::new();
     for guide in &guides {
         labels.push((guide[0], guide[1].to_string()));
-        labels.extend(guide[2..].iter().map(|it| (guide[0], format!("{}#{it}", guide[1]))));
+        labels.extend(guide[2..].iter().map(|anchor| (guide[0], format!("{}#{anchor}", guide[1]))));
     }
     for file in tree.0.iter().filter(|file| file.path != INDEX) {
         let page = file.path.strip_prefix("docs/").and_then(|name| name.strip_suffix(".md"));
@@ -64,7 +64,9 @@ fn check_guides(tree: &SourceTree, reports: &[(&str, &str)]) -> Vec<String> {
             let gone = guide[2..].iter().filter(|anchor| !has_anchor(&file.text, anchor));
             errors.extend(gone.map(|anchor| format!("{}: no heading for #{anchor}", file.path)));
             errors.extend(check_guide(file, folder, &labels));
-        } else if USER_FOLDERS.contains(&folder) && !reports.iter().any(|it| it.0 == name) {
+        } else if USER_FOLDERS.contains(&folder)
+            && !reports.iter().any(|(report, _)| *report == name)
+        {
             errors.push(format!("{}: add it to {GUIDES}, or move it to internals", file.path));
         }
     }
@@ -95,7 +97,9 @@ fn check_guide(file: &SourceFile, folder: &str, labels: &[(&str, String)]) -> Ve
         let prose: String = line.split('`').step_by(2).filter(|_| !fenced).collect();
         for target in prose.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             let anchor = target.strip_prefix('#');
-            if !target.contains("://") && !anchor.is_some_and(|it| has_anchor(&file.text, it)) {
+            if !target.contains("://")
+                && !anchor.is_some_and(|anchor| has_anchor(&file.text, anchor))
+            {
                 report(format!("dead link {target}"));
             }
         }
@@ -137,7 +141,8 @@ fn is_public_item(code: &[&str], at: usize, is_exported: impl Fn(&str) -> bool) 
     let is_header = |line: &&&str| line.starts_with(char::is_alphabetic) && **line != "where";
     let Some(header) = code[..=next].iter().rev().find(is_header) else { return false };
     // These members have no `pub`. Macros define the ids.
-    let inherits = ["pub enum ", "pub trait ", " for ", "! {"].iter().any(|it| header.contains(it));
+    let inherits =
+        ["pub enum ", "pub trait ", " for ", "! {"].iter().any(|marker| header.contains(marker));
     (inherits || item.starts_with("pub ")) && (header.contains("! {") || is_exported(header))
 }
 

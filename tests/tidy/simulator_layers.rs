@@ -81,7 +81,7 @@ fn an_import_from_a_higher_layer_is_detected() {
     let check = |path: &str, text: &str| {
         check_layers(&SourceTree::of(&[(format!("{PACKAGE}src/{path}").as_str(), text)]))
     };
-    assert_no_errors(&check("world/process.rs", "use super::World;\nuse crate::node::SimNode;"));
+    assert_no_errors(&check("world/open.rs", "use super::World;\nuse crate::node::SimNode;"));
     assert_error(&check("node.rs", "use crate::world::World;"), "world::World is not below node");
     assert_error(&check("selftest/workload.rs", "use super::run::Run;"), "selftest::run::Run");
     assert_error(&check("node.rs", "use crate::Cluster;"), "Cluster is not below node");

@@ -2,6 +2,8 @@
 //!
 //! `src/lib.rs` describes the format of the bug files. `tests/threads/main.rs` describes the
 //! modules that the thread tests replace.
+//!
+//! One copy contains all injected bugs, because a build for each bug would take minutes.
 #![allow(clippy::disallowed_methods, reason = "reads the files of the repository")]
 
 use std::collections::BTreeMap;

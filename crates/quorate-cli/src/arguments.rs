@@ -24,7 +24,7 @@ pub(crate) fn command() -> Command {
         .arg_required_else_help(true)
         .arg(flag("json", "Prints one JSON object on each line").global(true))
         .arg(flag("yes", "Does not ask before it destroys something").short('y').global(true))
-        .args(cluster_options().map(|it| it.global(true).help_heading("Cluster")))
+        .args(cluster_options().map(|arg| arg.global(true).help_heading("Cluster")))
         .subcommands(reading_commands())
         .subcommands(cluster_commands())
         .subcommands(file_commands())
@@ -93,7 +93,7 @@ fn file_commands() -> [Command; 3] {
 
 fn cluster_commands() -> [Command; 9] {
     let value = Arg::new("value").value_name("VALUE").help("[default: the standard input]");
-    let keys = || range().map(|it| it.conflicts_with("key"));
+    let keys = || range().map(|arg| arg.conflicts_with("key"));
     let selection = ArgGroup::new("keys").args(["key", "prefix", "start", "end"]).multiple(true);
     let backup = option("from", "FILE", "Uploads this backup, and starts with its data");
     let lease = Arg::new("lease").value_name("LEASE").help("The id, as `locks` prints it");
@@ -139,7 +139,7 @@ fn queues() -> Command {
     let of_queue = |name, about| {
         let queue = Arg::new("queue").value_name("QUEUE").required(true);
         let scope = option("scope", "PREFIX", "The scope of the queue");
-        Command::new(name).about(about).args([queue, scope].map(|it| it.value_parser(parse_key)))
+        Command::new(name).about(about).args([queue, scope].map(|arg| arg.value_parser(parse_key)))
     };
     let of_dead_jobs = |name, about| {
         let ids = Arg::new("ids").value_name("ID").num_args(1..).required_unless_present("all");
@@ -158,7 +158,7 @@ fn queues() -> Command {
 fn reads_files(name: &'static str, about: &'static str) -> Command {
     let input = path("path", "PATH", "The data directory of a stopped member, or a backup file");
     let command = Command::new(name).about(about).after_help(NOTES).arg(input);
-    command.args(directory_options("wal-dir", "aside", "PATH").map(|it| it.requires("path")))
+    command.args(directory_options("wal-dir", "aside", "PATH").map(|arg| arg.requires("path")))
 }
 
 fn reads_state(name: &'static str, about: &'static str) -> Command {

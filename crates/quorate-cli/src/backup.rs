@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::output::Output;
 use crate::{commands, rows};
 
-/// Writes a temporary file, and gives it its name when it is durable and verified.
+/// Writes a temporary file, and renames it to the output once it is durable and verified.
 pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let output = commands::path_of(arguments, "output");
     ensure!(output != "-", "a backup cannot go to the standard output: name a file");
@@ -18,10 +18,13 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let failed = || format!("cannot create {}", output.display());
     ensure!(output.symlink_metadata().is_err(), "{} exists: choose a new name", output.display());
     let dir = output.parent().unwrap_or(Path::new(".")).canonicalize().with_context(failed)?;
-    for input in ["path", "wal-dir"].into_iter().filter_map(|it| arguments.get_one::<PathBuf>(it)) {
+    for input in
+        ["path", "wal-dir"].into_iter().filter_map(|name| arguments.get_one::<PathBuf>(name))
+    {
         let is_inside = input.canonicalize().is_ok_and(|input| dir.starts_with(input));
         ensure!(!is_inside, "{} is inside the input: choose another directory", output.display());
     }
+
     // The file remains if a signal ends the program, so its name begins with that of the output.
     let name = output.file_name().unwrap_or_default();
     let file = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(&dir);
@@ -37,13 +40,15 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
         Cluster::new(arguments)?.choose(out)?.admin.backup(file.as_file())?;
         None
     };
+
     file.as_file().sync_all().with_context(failed)?;
     let backup = Backup::read(file.path()).wait()?;
-    file.persist_noclobber(&output).map_err(|it| it.error).with_context(failed)?;
+    file.persist_noclobber(&output).map_err(|failure| failure.error).with_context(failed)?;
     #[cfg(unix)]
     std::fs::File::open(&dir).and_then(|dir| dir.sync_all()).with_context(failed)?;
+
     out.record(rows::backup(&backup, rescue.as_ref()));
-    if rescue.is_some_and(|it| it.is_history_lost) {
+    if rescue.is_some_and(|rescue| rescue.is_history_lost) {
         out.note(
             "warning: a value is lost, so the backup has no history and lacks the `lost_keys`",
         );

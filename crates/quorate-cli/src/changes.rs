@@ -19,7 +19,7 @@ use crate::text::escape;
 /// No member accepts a larger request.
 const MAX_VALUE_BYTES: u64 = 64 << 20;
 
-/// The number of locks and of keys that the question before a revocation names.
+/// How many locks and how many keys the confirmation of `revoke` lists.
 const NAMED_KEYS: usize = 5;
 
 /// The keys of locks, queues and similar types contain this.
@@ -64,7 +64,8 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
             return Ok(false);
         }
         Ok(count) if range.single().is_none() => {
-            let prefix = bytes(arguments, "prefix").map(|it| format!("the prefix {}", escape(it)));
+            let prefix =
+                bytes(arguments, "prefix").map(|prefix| format!("the prefix {}", escape(prefix)));
             let place = prefix.unwrap_or_else(|| format!("the range {range:?}"));
             let kept = if is_reserved(range.start()) { "" } else { ", but no locks or jobs" };
             out.confirm(format_args!("delete up to {count} keys in {place}{kept}"))?;
@@ -85,8 +86,11 @@ pub(crate) fn watch(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
         watch = watch.from_revision(Revision::new(*revision));
     }
     for batch in watch.start()? {
-        if !batch.map_err(Error::from)?.events().iter().all(|event| out.line(rows::event(event))) {
-            break;
+        for event in batch.map_err(Error::from)?.events() {
+            let is_open = out.line(rows::event(event));
+            if !is_open {
+                return Ok(());
+            }
         }
     }
     Ok(())
@@ -94,7 +98,9 @@ pub(crate) fn watch(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
 
 fn first_names(all: &[Bytes]) -> String {
     let mut names = Vec::from_iter(all.iter().take(NAMED_KEYS).map(|name| escape(name)));
-    names.extend((all.len() > NAMED_KEYS).then(|| format!("and {} more", all.len() - NAMED_KEYS)));
+    if all.len() > NAMED_KEYS {
+        names.push(format!("and {} more", all.len() - NAMED_KEYS));
+    }
     format!("[{}]", names.join(", "))
 }
 
@@ -109,10 +115,10 @@ pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
     }
     let mut locks = Vec::new();
     cluster.choose(out)?.admin.query(&StateQuery::Locks, |row| {
-        if let StateRow::Lock(it) = row
-            && it.contender.lease == lease
+        if let StateRow::Lock(entry) = row
+            && entry.contender.lease == lease
         {
-            locks.push(it.name);
+            locks.push(entry.name);
         }
         ControlFlow::Continue(())
     })?;
@@ -129,7 +135,8 @@ pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
 
 /// Returns whether all named jobs were dead letters.
 pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let Some((command, arguments)) = arguments.subcommand().filter(|it| it.0 != "counts") else {
+    let Some((command, arguments)) = arguments.subcommand().filter(|(name, _)| *name != "counts")
+    else {
         let overview = crate::commands::overview(cluster, out)?;
         out.rows(overview.queues.iter().map(rows::queue));
         return Ok(true);
@@ -141,13 +148,15 @@ pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
     if command == "list" {
         let all = [JobState::Dead, JobState::Claimed, JobState::Ready, JobState::Delayed];
         let wanted = arguments.get_one::<String>("state");
-        for state in
-            all.into_iter().filter(|it| wanted.is_none_or(|name| name == rows::job_state(*it)))
+        for state in all
+            .into_iter()
+            .filter(|state| wanted.is_none_or(|name| name == rows::job_state(*state)))
         {
             for_each_job(&queue, state, |job| out.row(rows::job(job)))?;
         }
         return Ok(true);
     }
+
     let mut ids =
         Vec::from_iter(arguments.get_many::<String>("ids").into_iter().flatten().cloned());
     if arguments.get_flag("all") {
@@ -166,9 +175,11 @@ pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
             "delete {count} dead jobs of the queue {name}, with their values"
         ))?;
     }
+
+    // The number of changed jobs is printed even if a later request fails.
     let mut changed = 0;
     let result = ids.iter().try_for_each(|id| {
-        let is_dead = queue.info(id).wait()?.is_some_and(|it| it.state == JobState::Dead);
+        let is_dead = queue.info(id).wait()?.is_some_and(|job| job.state == JobState::Dead);
         let change = || if command == "retry" { queue.retry(id) } else { queue.cancel(id) };
         if is_dead && change().wait()? {
             changed += 1;
@@ -189,7 +200,12 @@ fn for_each_job(
     mut visit: impl FnMut(&JobInfo) -> bool,
 ) -> Result<()> {
     let mut page = queue.list(state).limit(PAGE_JOBS).wait()?;
-    while let Some(last) = page.last().filter(|_| page.iter().all(&mut visit)) {
+    while let Some(last) = page.last() {
+        for job in &page {
+            if !visit(job) {
+                return Ok(());
+            }
+        }
         page = queue.list(state).limit(PAGE_JOBS).after(&last.id).wait()?;
     }
     Ok(())

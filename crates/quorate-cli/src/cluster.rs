@@ -30,18 +30,26 @@ pub(crate) struct ClusterNode {
     pub(crate) summary: NodeSummary,
 }
 
-pub(crate) type NodeAnswer = Result<ClusterNode, (SocketAddr, Error)>;
+/// An endpoint that has not answered.
+pub(crate) struct FailedEndpoint {
+    pub(crate) address: SocketAddr,
+    pub(crate) error: Error,
+}
+
+pub(crate) type NodeAnswer = Result<ClusterNode, FailedEndpoint>;
 
 impl Cluster {
     pub(crate) fn new(arguments: &ArgMatches) -> Result<Self> {
         let endpoints = arguments.get_many::<String>("endpoints").into_iter().flatten();
-        let endpoints: Vec<_> = endpoints.filter(|it| !it.is_empty()).cloned().collect();
+        let endpoints: Vec<_> =
+            endpoints.filter(|endpoint| !endpoint.is_empty()).cloned().collect();
         ensure!(
             !endpoints.is_empty(),
             "no cluster is named: pass the members' ports for clients as --endpoints, or set \
              QUORATE_ENDPOINTS"
         );
-        let files = ["tls-ca", "tls-cert", "tls-key"].map(|it| arguments.get_one::<PathBuf>(it));
+        let files =
+            ["tls-ca", "tls-cert", "tls-key"].map(|name| arguments.get_one::<PathBuf>(name));
         let tls = match files {
             _ if arguments.get_flag("no-tls") => None,
             [Some(ca), Some(certificate), Some(key)] => {
@@ -55,7 +63,8 @@ impl Cluster {
 
     /// Connects as an ordinary client, which needs a quorum.
     pub(crate) fn store(&self, out: &mut Output) -> Result<Store> {
-        // This reports a wrong port or certificate at once, and says why there is no quorum.
+        // Asking the nodes first reports a wrong port or certificate at once, and shows whether
+        // there is a quorum.
         let node = self.choose(out)?;
         if node.summary.data_age.is_some() {
             out.note("waiting for a quorum: `quorate status` says what is missing");
@@ -75,7 +84,8 @@ impl Cluster {
             let admin = admin.timeout(self.timeout);
             thread::Builder::new().spawn(move || {
                 let answer = admin.summary().map(|summary| ClusterNode { address, admin, summary });
-                drop(sender.send(answer.map_err(|error| (address, error))));
+                // The caller drops the receiver as soon as it has a suitable answer.
+                let _ = sender.send(answer.map_err(|error| FailedEndpoint { address, error }));
             })?;
         }
         Ok(answers)
@@ -85,12 +95,14 @@ impl Cluster {
     pub(crate) fn choose(&self, out: &mut Output) -> Result<ClusterNode> {
         let mut silent = Vec::new();
         let answers = self.ask_all()?.into_iter().inspect(|answer| {
-            silent.extend(answer.as_ref().err().map(|(at, error)| format!("{at}: {error}")));
+            if let Err(FailedEndpoint { address, error }) = answer {
+                silent.push(format!("{address}: {error}"));
+            }
         });
         let node = self.choose_among(answers)?;
         if node.summary.store.applied.get() == 0 {
             let NodeSummary { name, alarms, .. } = &node.summary;
-            let reason = alarms.first().map_or("see `quorate status`", |it| &it.remedy);
+            let reason = alarms.first().map_or("see `quorate status`", |alarm| &alarm.remedy);
             return Err(Error::new(
                 ErrorKind::Unavailable,
                 format!("{name} has no data: {reason}"),
@@ -150,12 +162,13 @@ impl Cluster {
 }
 
 /// Returns an error with the reason for each address. A refusal decides its kind.
-fn no_answer(mut failures: Vec<(SocketAddr, Error)>) -> anyhow::Error {
-    failures.sort_by_key(|(address, error)| (!error.is_permission_denied(), *address));
-    let Some(kind) = failures.first().map(|(_, error)| error.kind()) else {
+fn no_answer(mut failures: Vec<FailedEndpoint>) -> anyhow::Error {
+    failures.sort_by_key(|failure| (!failure.error.is_permission_denied(), failure.address));
+    let Some(kind) = failures.first().map(|failure| failure.error.kind()) else {
         return anyhow!("no node has answered");
     };
-    let reasons = failures.iter().map(|(address, error)| format!("{address}: {error}"));
+    let reasons =
+        failures.iter().map(|FailedEndpoint { address, error }| format!("{address}: {error}"));
     let text = format!("no node has answered: {}", Vec::from_iter(reasons).join("; "));
     Error::new(kind, text).into()
 }

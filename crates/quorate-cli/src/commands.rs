@@ -1,5 +1,5 @@
-//! Runs the commands. Each returns whether it has found no damage, alarm or difference, and
-//! all that it has looked for.
+//! Runs the commands. A command returns false if it finds damage, an alarm or a difference, or if
+//! something that it looks for is missing. The program then exits with the code 1.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,18 @@ use crate::cluster::Cluster;
 use crate::output::Output;
 use crate::{arguments, backup, changes, members, rows};
 
-/// The names of the arguments that describe an input: its path, its log and its old files.
-type InputNames = [&'static str; 3];
-pub(crate) const INPUT: InputNames = ["path", "wal-dir", "aside"];
-const OTHER_INPUT: InputNames = ["other", "other-wal-dir", "other-aside"];
+/// The names of the arguments that describe an input.
+#[derive(Clone, Copy)]
+pub(crate) struct InputNames {
+    path: &'static str,
+    wal_dir: &'static str,
+    aside: &'static str,
+}
+
+pub(crate) const INPUT: InputNames =
+    InputNames { path: "path", wal_dir: "wal-dir", aside: "aside" };
+const OTHER_INPUT: InputNames =
+    InputNames { path: "other", wal_dir: "other-wal-dir", aside: "other-aside" };
 
 pub(crate) fn run(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     let is_clean = dispatch(name, arguments, out)?;
@@ -41,7 +49,9 @@ fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool
             let left = load(arguments, INPUT, out)?;
             let right = load(arguments, OTHER_INPUT, out)?;
             let differences = left.diff(&right, range(arguments), revision(arguments))?;
-            return Ok(!out.rows(differences.map(|it| rows::difference(&it))));
+            let has_differences =
+                out.rows(differences.map(|difference| rows::difference(&difference)));
+            return Ok(!has_differences);
         }
         "backup" => backup::run(arguments, out)?,
         "put" => changes::put(&cluster()?, arguments, out)?,
@@ -72,7 +82,9 @@ fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool
 
 pub(crate) fn overview(cluster: &Cluster, out: &mut Output) -> Result<Overview> {
     let overview = cluster.choose(out)?.admin.overview()?;
-    overview.omitted.iter().for_each(|it| out.note(format_args!("warning: not searched: {it}")));
+    for omitted in &overview.omitted {
+        out.note(format_args!("warning: not searched: {omitted}"));
+    }
     Ok(overview)
 }
 
@@ -92,6 +104,7 @@ fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     // A conflict in clap would miss a `--json` before the command.
     let is_raw = name == "get" && arguments.get_flag("raw");
     ensure!(!(is_raw && arguments.get_flag("json")), "--raw cannot be used with --json");
+
     let mut exists = false;
     let mut is_intact = true;
     let mut print = |out: &mut Output, row| {
@@ -116,8 +129,11 @@ fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     } else {
         Cluster::new(arguments)?.choose(out)?.admin.query(&query, |row| print(out, row))?;
     }
+
     let missing = if_missing.filter(|_| !exists);
-    missing.iter().for_each(|text| out.note(text));
+    if let Some(text) = missing {
+        out.note(text);
+    }
     Ok(is_intact && missing.is_none())
 }
 
@@ -127,7 +143,7 @@ fn revision(arguments: &ArgMatches) -> Option<Revision> {
 
 fn open(
     arguments: &ArgMatches,
-    [path, wal_dir, aside]: InputNames,
+    InputNames { path, wal_dir, aside }: InputNames,
     out: &Output,
 ) -> Result<Inspector> {
     let is_set = |flag| matches!(arguments.try_get_one::<bool>(flag), Ok(Some(true)));
@@ -149,7 +165,8 @@ fn open(
         path.display()
     );
     // Opening a pipe would block.
-    let is_special = path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir());
+    let is_special =
+        path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
     ensure!(!is_special, "{} is neither a directory nor a regular file", path.display());
     Ok(options.open(path)?)
 }
@@ -158,7 +175,7 @@ pub(crate) fn path_of<'a>(arguments: &'a ArgMatches, name: &str) -> &'a Path {
     arguments.get_one::<PathBuf>(name).expect("it is required")
 }
 
-/// Loads the state, and warns of all that may make it differ from that of the cluster.
+/// Loads the state, and warns of each reason why it may differ from the state of the cluster.
 pub(crate) fn load(
     arguments: &ArgMatches,
     names: InputNames,
@@ -166,8 +183,10 @@ pub(crate) fn load(
 ) -> Result<StoredState> {
     let state = open(arguments, names, out)?.state()?;
     let status = state.status();
-    let path = path_of(arguments, names[0]).display();
-    status.damage.iter().for_each(|damage| out.note(format_args!("warning: {damage}")));
+    let path = path_of(arguments, names.path).display();
+    for damage in &status.damage {
+        out.note(format_args!("warning: {damage}"));
+    }
     if let (Some(directory), Some(summary)) = (&status.directory, &status.state) {
         let applied = summary.applied;
         let last = directory.last_index;
@@ -228,6 +247,8 @@ fn log(inspector: &Inspector, arguments: &ArgMatches, out: &mut Output) -> Resul
             ControlFlow::Break(())
         }
     })?;
-    damage.iter().for_each(|damage| out.note(damage));
+    for place in &damage {
+        out.note(place);
+    }
     Ok(damage.is_empty())
 }

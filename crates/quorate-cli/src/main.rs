@@ -32,7 +32,12 @@ fn main() -> ExitCode {
     let mut out = Output::new(arguments.get_flag("json"), arguments.get_flag("yes"));
     let result = commands::run(name, arguments, &mut out);
     let finished = out.finish();
-    match result.and_then(|is_clean| Ok(finished.map(|()| is_clean)?)) {
+    // An error of the command takes precedence over an error of the output.
+    let result = result.and_then(|is_clean| {
+        finished?;
+        Ok(is_clean)
+    });
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(FINDING),
         Err(error) => {

@@ -16,28 +16,39 @@ use crate::rows;
 /// Describes the best node, and lists all that have answered. Returns whether all is well.
 pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
     let mut answers = Vec::from_iter(cluster.ask_all()?);
-    answers.sort_by_key(|answer| answer.as_ref().map_or_else(|it| it.0, |it| it.address));
+    answers.sort_by_key(|answer| match answer {
+        Ok(node) => node.address,
+        Err(failure) => failure.address,
+    });
     let nodes = answers.iter().map(rows::node).collect();
     let have_answered = answers.iter().all(Result::is_ok);
     // A slow or full disk is an alarm only on its own node.
-    let mut summaries = Vec::from_iter(answers.iter().flatten().map(|it| it.summary.clone()));
+    let mut summaries = Vec::from_iter(answers.iter().flatten().map(|node| node.summary.clone()));
     let node = cluster.choose_among(answers)?;
     // Only the overview has the alarms about jobs.
     summaries.push(node.admin.overview()?.node);
     let alarms = merge_alarms(&summaries);
+
     let mut row = rows::cluster_status(&node.summary, nodes);
-    let fields = alarms.iter().map(|(alarm, names)| rows::alarm(names, alarm));
-    row.extend(out.is_json.then(|| ("alarms", Field::List(fields.collect()))));
-    out.record(row);
-    for (alarm, names) in if out.is_json { &[][..] } else { &alarms } {
-        out.paragraph(&format!("ALARM on {}: {}", names.join(", "), alarm.problem), &alarm.remedy);
+    if out.is_json {
+        let fields = alarms.iter().map(|(alarm, names)| rows::alarm(names, alarm));
+        row.push(("alarms", Field::List(fields.collect())));
+        out.record(row);
+    } else {
+        out.record(row);
+        for (alarm, names) in &alarms {
+            let title = format!("ALARM on {}: {}", names.join(", "), alarm.problem);
+            out.paragraph(&title, &alarm.remedy);
+        }
     }
     Ok(have_answered && alarms.is_empty())
 }
 
 /// Returns each alarm once, with its nodes. Of two summaries of one node, the later one counts.
 fn merge_alarms(summaries: &[NodeSummary]) -> Vec<(&Alarm, Vec<String>)> {
-    let by_node = BTreeMap::from_iter(summaries.iter().map(|it| ((&it.name, it.id), &it.alarms)));
+    let by_node = BTreeMap::from_iter(
+        summaries.iter().map(|summary| ((&summary.name, summary.id), &summary.alarms)),
+    );
     let mut merged: Vec<(&Alarm, Vec<String>)> = Vec::new();
     for ((name, _), alarms) in by_node {
         for alarm in alarms {
@@ -84,7 +95,9 @@ pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Outpu
     let node = cluster.choose(out)?;
     let summary = &node.summary;
     match arguments.subcommand() {
-        None | Some(("list", _)) => _ = out.rows(summary.members.iter().map(rows::running_member)),
+        None | Some(("list", _)) => {
+            out.rows(summary.members.iter().map(rows::running_member));
+        }
         Some(("remove", arguments)) => {
             let MemberSummary { id, name, role, .. } = find(summary, arguments)?;
             out.confirm(format_args!("remove the {role} {name} ({id}), whose node then halts"))?;
@@ -101,9 +114,10 @@ pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Outpu
         Some(("transfer", arguments)) => {
             let to = find(summary, arguments)?;
             ensure!(to.role == MemberRole::Voter, "{} is a {}, not a voter", to.name, to.role);
-            let leads =
-                |it: &NodeSummary| it.members.iter().any(|own| own.is_leader && own.id == it.id);
-            let leader = cluster.ask_all()?.into_iter().flatten().find(|it| leads(&it.summary));
+            let leads = |summary: &NodeSummary| {
+                summary.members.iter().any(|own| own.is_leader && own.id == summary.id)
+            };
+            let leader = cluster.ask_all()?.into_iter().flatten().find(|node| leads(&node.summary));
             leader.context("no endpoint is that of the leader")?.admin.transfer_leader(to.id)?;
         }
         Some(_) => unreachable!("clap accepts no other command"),
@@ -114,7 +128,7 @@ pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Outpu
 fn find<'a>(summary: &'a NodeSummary, arguments: &ArgMatches) -> Result<&'a MemberSummary> {
     let wanted = arguments.get_one::<String>("member").expect("it is required");
     let members = summary.members.iter();
-    let found = members.filter(|it| it.name == *wanted || it.id.to_string() == *wanted);
+    let found = members.filter(|member| member.name == *wanted || member.id.to_string() == *wanted);
     match Vec::from_iter(found)[..] {
         [member] => Ok(member),
         [] => bail!("no member has the name or the id {wanted:?}: see `quorate members`"),

@@ -44,7 +44,7 @@ impl Field {
             Self::Bytes(bytes) => std::str::from_utf8(bytes)
                 .map_or_else(|_| json!({ "base64": BASE64_STANDARD.encode(bytes) }), Value::from),
             Self::List(items) => items.iter().map(Self::to_json).collect(),
-            Self::Object(row) => row.iter().map(|(name, it)| (*name, it.to_json())).collect(),
+            Self::Object(row) => row.iter().map(|(name, field)| (*name, field.to_json())).collect(),
         }
     }
 
@@ -69,7 +69,7 @@ impl Field {
                 items.iter().map(Self::to_text).collect::<Vec<_>>().join(separator)
             }
             Self::Object(row) => {
-                let fields = row.iter().map(|(name, it)| format!("{name}={}", it.to_text()));
+                let fields = row.iter().map(|(name, field)| format!("{name}={}", field.to_text()));
                 fields.collect::<Vec<_>>().join(" ")
             }
         }
@@ -81,11 +81,13 @@ pub(crate) struct Output {
     pub(crate) has_rows: bool,
     /// Whether the user has agreed to all destructive changes in advance.
     is_confirmed: bool,
-    /// The lines or the rows that are not printed yet, and the widths of their columns.
+    /// The lines that are not printed yet.
     lines: String,
+    /// The rows that are not printed yet.
     table: Table,
+    /// The width of each column of `table`, in bytes.
     widths: Vec<usize>,
-    /// It draws only if the standard error is a terminal.
+    /// The bar is drawn only if the standard error is a terminal.
     bar: ProgressBar,
     /// The first failed write. Nothing is written after it.
     error: Option<io::Error>,
@@ -131,7 +133,8 @@ impl Output {
     pub(crate) fn row(&mut self, row: Row) -> bool {
         self.has_rows = true;
         if self.is_json {
-            // JSON itself allows some control characters, which can occur only in its strings.
+            // JSON leaves some control characters unescaped, which a terminal would interpret. They
+            // occur only inside strings, so they can be escaped here.
             for c in Field::Object(row).to_json().to_string().chars() {
                 if c.is_control() {
                     self.lines += &format!("\\u{:04x}", u32::from(c));
@@ -167,7 +170,8 @@ impl Output {
             self.note(format_args!("about to {action}"));
             return Ok(());
         }
-        // The input of a script can be anything, such as the list that it is reading.
+        // Only a terminal can agree. In a script, the input can be anything, such as a list that
+        // the script is reading.
         anyhow::ensure!(io::stdin().is_terminal(), "this would {action}: pass --yes to agree");
         write!(io::stderr(), "This will {action}. Continue? [y/N] ")?;
         let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
@@ -200,7 +204,12 @@ impl Output {
     pub(crate) fn rows(&mut self, rows: impl IntoIterator<Item = Row>) -> bool {
         let mut rows = rows.into_iter().peekable();
         let has_rows = rows.peek().is_some();
-        rows.all(|row| self.row(row));
+        for row in rows {
+            let is_open = self.row(row);
+            if !is_open {
+                break;
+            }
+        }
         has_rows
     }
 
@@ -210,7 +219,8 @@ impl Output {
         if self.is_json {
             self.row(row);
         } else {
-            self.table.add_rows(row.iter().map(|(name, it)| [(*name).to_owned(), it.to_text()]));
+            self.table
+                .add_rows(row.iter().map(|(name, field)| [(*name).to_owned(), field.to_text()]));
         }
     }
 
@@ -218,7 +228,8 @@ impl Output {
     pub(crate) fn note(&mut self, text: impl Display) {
         self.flush();
         let text = printable(&text.to_string());
-        self.bar.suspend(|| drop(writeln!(io::stderr(), "{text}")));
+        // There is no other place to report a failure of the standard error.
+        let _ = self.bar.suspend(|| writeln!(io::stderr(), "{text}"));
     }
 
     /// Prints a paragraph for people on the standard output, after the rows so far.
@@ -238,7 +249,10 @@ impl Output {
     pub(crate) fn finish(&mut self) -> io::Result<()> {
         self.bar.finish_and_clear();
         self.flush();
-        self.error.take().filter(|error| error.kind() != ErrorKind::BrokenPipe).map_or(Ok(()), Err)
+        match self.error.take() {
+            Some(error) if error.kind() != ErrorKind::BrokenPipe => Err(error),
+            _ => Ok(()),
+        }
     }
 
     fn flush(&mut self) {

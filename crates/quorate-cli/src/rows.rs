@@ -14,30 +14,31 @@ use quorate::inspect::{
 use quorate::queue::{JobInfo, JobState};
 use quorate::{Backup, Bytes, Event, EventKind, LeaseId, Revision};
 
-use crate::cluster::NodeAnswer;
+use crate::cluster::{FailedEndpoint, NodeAnswer};
 use crate::output::Field::{self, Flag, List, Missing, Number, Object, Size};
 use crate::output::Row;
 
-/// More than any set of shards has. The count is a key, which a client can overwrite.
+/// The most shards that a row lists. It exceeds every valid count, but the count is stored in a
+/// key, which a client can overwrite.
 const MAX_SHARDS: u64 = 1 << 16;
 
 pub(crate) fn status(status: &StoredStatus) -> Row {
     let mut row = vec![("cluster", text(&status.cluster)), ("file_bytes", Size(status.file_bytes))];
-    if let Some(it) = &status.directory {
+    if let Some(directory) = &status.directory {
         row.extend([
-            ("member", optional(it.member.as_ref(), text)),
-            ("name", optional(it.name.as_ref(), text)),
-            ("term", Number(it.term.get())),
-            ("log_start", Number(it.log_start.get())),
-            ("committed", Number(it.committed.get())),
-            ("last_index", Number(it.last_index.get())),
-            ("snapshots", list(&it.snapshots, |index| Number(index.get()))),
-            ("log_bytes", Size(it.log_bytes)),
-            ("history_file_bytes", Size(it.history_file_bytes)),
-            ("diverged", Flag(it.is_diverged)),
-            ("outdated", Flag(it.is_outdated)),
-            ("healed", Flag(it.has_healed)),
-            ("aside", list(&it.aside, text)),
+            ("member", optional(directory.member.as_ref(), text)),
+            ("name", optional(directory.name.as_ref(), text)),
+            ("term", Number(directory.term.get())),
+            ("log_start", Number(directory.log_start.get())),
+            ("committed", Number(directory.committed.get())),
+            ("last_index", Number(directory.last_index.get())),
+            ("snapshots", list(&directory.snapshots, |index| Number(index.get()))),
+            ("log_bytes", Size(directory.log_bytes)),
+            ("history_file_bytes", Size(directory.history_file_bytes)),
+            ("diverged", Flag(directory.is_diverged)),
+            ("outdated", Flag(directory.is_outdated)),
+            ("healed", Flag(directory.has_healed)),
+            ("aside", list(&directory.aside, text)),
         ]);
     }
     row.extend(status.state.iter().flat_map(state));
@@ -45,33 +46,33 @@ pub(crate) fn status(status: &StoredStatus) -> Row {
     row
 }
 
-fn state(it: &StateStatus) -> Row {
+fn state(status: &StateStatus) -> Row {
     vec![
-        ("format", Number(it.format.get().into())),
-        ("applied", Number(it.applied.get())),
-        ("revision", revision(it.revision)),
-        ("compacted", optional(it.compacted, revision)),
-        ("keys", Number(it.keys)),
-        ("leases", Number(it.leases)),
-        ("live_bytes", Size(it.live_bytes)),
-        ("history_bytes", Size(it.history_bytes)),
-        ("members", list(&it.members, member)),
+        ("format", Number(status.format.get().into())),
+        ("applied", Number(status.applied.get())),
+        ("revision", revision(status.revision)),
+        ("compacted", optional(status.compacted, revision)),
+        ("keys", Number(status.keys)),
+        ("leases", Number(status.leases)),
+        ("live_bytes", Size(status.live_bytes)),
+        ("history_bytes", Size(status.history_bytes)),
+        ("members", list(&status.members, member)),
     ]
 }
 
-pub(crate) fn cluster_status(it: &NodeSummary, nodes: Vec<Field>) -> Row {
-    let leader = it.members.iter().find(|member| member.is_leader);
+pub(crate) fn cluster_status(summary: &NodeSummary, nodes: Vec<Field>) -> Row {
+    let leader = summary.members.iter().find(|member| member.is_leader);
     let mut row = vec![
-        ("cluster", text(&it.cluster)),
-        ("member", text(&it.id)),
-        ("name", text(&it.name)),
-        ("term", Number(it.term.get())),
+        ("cluster", text(&summary.cluster)),
+        ("member", text(&summary.id)),
+        ("name", text(&summary.name)),
+        ("term", Number(summary.term.get())),
         ("leader", optional(leader, |member| text(&member.name))),
-        ("quorum", Flag(it.data_age.is_none())),
-        ("voters", Number(it.target_voters as u64)),
-        ("quota_bytes", Size(it.quota_bytes)),
+        ("quorum", Flag(summary.data_age.is_none())),
+        ("voters", Number(summary.target_voters as u64)),
+        ("quota_bytes", Size(summary.quota_bytes)),
     ];
-    row.extend(state(&it.store));
+    row.extend(state(&summary.store));
     row.push(("nodes", List(nodes)));
     row
 }
@@ -85,48 +86,50 @@ pub(crate) fn node(answer: &NodeAnswer) -> Field {
             ("ready", Flag(node.summary.is_ready)),
             ("applied", Number(node.summary.store.applied.get())),
         ],
-        Err((address, error)) => vec![("endpoint", text(address)), ("error", text(error))],
+        Err(FailedEndpoint { address, error }) => {
+            vec![("endpoint", text(address)), ("error", text(error))]
+        }
     })
 }
 
-pub(crate) fn alarm(nodes: &[String], it: &Alarm) -> Field {
-    let Alarm { problem, remedy, .. } = it;
+pub(crate) fn alarm(nodes: &[String], alarm: &Alarm) -> Field {
+    let Alarm { problem, remedy, .. } = alarm;
     Object(vec![("nodes", list(nodes, text)), ("problem", text(problem)), ("remedy", text(remedy))])
 }
 
-pub(crate) fn running_member(it: &MemberSummary) -> Row {
+pub(crate) fn running_member(member: &MemberSummary) -> Row {
     vec![
-        ("name", text(&it.name)),
-        ("id", text(&it.id)),
-        ("address", text(&it.address)),
-        ("role", text(&it.role)),
-        ("leader", Flag(it.is_leader)),
-        ("zone", optional(it.zone.as_ref(), text)),
-        ("lag", optional(it.lag, Number)),
-        ("obstacle", optional(it.obstacle.as_ref(), text)),
+        ("name", text(&member.name)),
+        ("id", text(&member.id)),
+        ("address", text(&member.address)),
+        ("role", text(&member.role)),
+        ("leader", Flag(member.is_leader)),
+        ("zone", optional(member.zone.as_ref(), text)),
+        ("lag", optional(member.lag, Number)),
+        ("obstacle", optional(member.obstacle.as_ref(), text)),
     ]
 }
 
-pub(crate) fn event(it: &Event) -> Row {
-    let is_deleted = it.kind() == EventKind::Delete;
+pub(crate) fn event(event: &Event) -> Row {
+    let is_deleted = event.kind() == EventKind::Delete;
     vec![
-        ("revision", revision(it.revision())),
-        ("key", bytes(it.key())),
+        ("revision", revision(event.revision())),
+        ("key", bytes(event.key())),
         ("deleted", Flag(is_deleted)),
-        ("value", if is_deleted { Missing } else { bytes(it.kv().value()) }),
+        ("value", if is_deleted { Missing } else { bytes(event.kv().value()) }),
     ]
 }
 
-pub(crate) fn queue(it: &QueueSummary) -> Row {
+pub(crate) fn queue(queue: &QueueSummary) -> Row {
     vec![
-        ("scope", text(&it.scope)),
-        ("name", text(&it.name)),
-        ("ready", Number(it.ready)),
-        ("claimed", Number(it.claimed)),
-        ("delayed", Number(it.delayed)),
-        ("dead", Number(it.dead)),
-        ("oldest", optional(it.oldest.as_ref(), |(id, _)| text(id))),
-        ("oldest_age_s", optional(it.oldest.as_ref(), |(_, age)| seconds(*age))),
+        ("scope", text(&queue.scope)),
+        ("name", text(&queue.name)),
+        ("ready", Number(queue.ready)),
+        ("claimed", Number(queue.claimed)),
+        ("delayed", Number(queue.delayed)),
+        ("dead", Number(queue.dead)),
+        ("oldest", optional(queue.oldest.as_ref(), |(id, _)| text(id))),
+        ("oldest_age_s", optional(queue.oldest.as_ref(), |(_, age)| seconds(*age))),
     ]
 }
 
@@ -140,141 +143,145 @@ pub(crate) fn job_state(state: JobState) -> &'static str {
     }
 }
 
-pub(crate) fn job(it: &JobInfo) -> Row {
+pub(crate) fn job(job: &JobInfo) -> Row {
     vec![
-        ("id", text(&it.id)),
-        ("state", text(&job_state(it.state))),
-        ("priority", Number(it.priority.into())),
-        ("failures", Number(it.failures.into())),
-        ("age_s", seconds(it.age)),
-        ("remaining_s", optional(it.remaining, seconds)),
-        ("lease", optional(it.lease, lease)),
-        ("client", optional(it.client.as_ref(), text)),
-        ("last_error", optional(it.last_error.as_ref(), text)),
+        ("id", text(&job.id)),
+        ("state", text(&job_state(job.state))),
+        ("priority", Number(job.priority.into())),
+        ("failures", Number(job.failures.into())),
+        ("age_s", seconds(job.age)),
+        ("remaining_s", optional(job.remaining, seconds)),
+        ("lease", optional(job.lease, lease)),
+        ("client", optional(job.client.as_ref(), text)),
+        ("last_error", optional(job.last_error.as_ref(), text)),
     ]
 }
 
-pub(crate) fn schedule(it: &ScheduleSummary) -> Row {
+pub(crate) fn schedule(schedule: &ScheduleSummary) -> Row {
     let time = |ms| jiff::Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok();
     vec![
-        ("name", text(&it.name)),
-        ("timing", text(&it.timing)),
-        ("queue", text(&it.queue)),
-        ("paused", Flag(it.is_paused)),
-        ("next_due", optional(it.next_due_ms.and_then(time).as_ref(), text)),
-        ("runs", Number(it.runs)),
-        ("skipped", Number(it.skipped)),
+        ("name", text(&schedule.name)),
+        ("timing", text(&schedule.timing)),
+        ("queue", text(&schedule.queue)),
+        ("paused", Flag(schedule.is_paused)),
+        ("next_due", optional(schedule.next_due_ms.and_then(time).as_ref(), text)),
+        ("runs", Number(schedule.runs)),
+        ("skipped", Number(schedule.skipped)),
     ]
 }
 
 /// Returns a row for each worker, and one for the shards without an owner.
-pub(crate) fn shards(it: &ShardsSummary) -> Vec<Row> {
+pub(crate) fn shards(set: &ShardsSummary) -> Vec<Row> {
     let row = |worker, shards: &[u64]| {
         let shards = list(shards, |index| Number(*index));
         vec![
-            ("name", text(&it.name)),
-            ("count", Number(it.count)),
+            ("name", text(&set.name)),
+            ("count", Number(set.count)),
             ("worker", worker),
             ("shards", shards),
         ]
     };
-    let owned = BTreeSet::from_iter(it.workers.values().flatten());
-    let free = Vec::from_iter((0..it.count.min(MAX_SHARDS)).filter(|index| !owned.contains(index)));
-    let rows = it.workers.iter().map(|(worker, shards)| row(text(worker), shards));
+    let owned = BTreeSet::from_iter(set.workers.values().flatten());
+    let free =
+        Vec::from_iter((0..set.count.min(MAX_SHARDS)).filter(|index| !owned.contains(index)));
+    let rows = set.workers.iter().map(|(worker, shards)| row(text(worker), shards));
     rows.chain((!free.is_empty()).then(|| row(Missing, &free))).collect()
 }
 
-fn member(it: &StoredMember) -> Field {
+fn member(member: &StoredMember) -> Field {
     Object(vec![
-        ("id", text(&it.id)),
-        ("name", text(&it.name)),
-        ("address", text(&it.address)),
-        ("voter", Flag(it.is_voter)),
-        ("version", text(&it.version)),
+        ("id", text(&member.id)),
+        ("name", text(&member.name)),
+        ("address", text(&member.address)),
+        ("voter", Flag(member.is_voter)),
+        ("version", text(&member.version)),
     ])
 }
 
-pub(crate) fn damage(it: &Damage) -> Row {
+pub(crate) fn damage(damage: &Damage) -> Row {
     let version = |(key, at): &(Bytes, Revision)| {
         Object(vec![("key", bytes(key)), ("revision", revision(*at))])
     };
     vec![
-        ("file", text(&it.path.display())),
-        ("offset", optional(it.offset, Number)),
-        ("cause", text(&it.cause)),
-        ("keys", list(&it.keys, version)),
+        ("file", text(&damage.path.display())),
+        ("offset", optional(damage.offset, Number)),
+        ("cause", text(&damage.cause)),
+        ("keys", list(&damage.keys, version)),
     ]
 }
 
-pub(crate) fn key(it: &StoredKey) -> Row {
+pub(crate) fn key(stored: &StoredKey) -> Row {
     vec![
-        ("key", bytes(&it.key)),
-        ("create_revision", revision(it.create_revision)),
-        ("mod_revision", revision(it.mod_revision)),
-        ("version", Number(it.version)),
-        ("lease", lease(it.lease)),
-        ("value_bytes", Size(it.value_bytes)),
+        ("key", bytes(&stored.key)),
+        ("create_revision", revision(stored.create_revision)),
+        ("mod_revision", revision(stored.mod_revision)),
+        ("version", Number(stored.version)),
+        ("lease", lease(stored.lease)),
+        ("value_bytes", Size(stored.value_bytes)),
     ]
 }
 
-pub(crate) fn version(it: &BackupVersion) -> Row {
+pub(crate) fn version(version: &BackupVersion) -> Row {
     vec![
-        ("key", bytes(&it.key)),
-        ("create_revision", revision(it.create_revision)),
-        ("mod_revision", revision(it.mod_revision)),
-        ("version", Number(it.version)),
-        ("lease", lease(it.lease)),
-        ("deleted", Flag(it.is_deletion())),
-        ("value", if it.is_deletion() { Missing } else { bytes(&it.value) }),
+        ("key", bytes(&version.key)),
+        ("create_revision", revision(version.create_revision)),
+        ("mod_revision", revision(version.mod_revision)),
+        ("version", Number(version.version)),
+        ("lease", lease(version.lease)),
+        ("deleted", Flag(version.is_deletion())),
+        ("value", if version.is_deletion() { Missing } else { bytes(&version.value) }),
     ]
 }
 
-pub(crate) fn lock(it: &LockEntry) -> Row {
-    let permits =
-        if let ContenderKind::Semaphore(n) = it.kind { Number(n as u64) } else { Missing };
+pub(crate) fn lock(entry: &LockEntry) -> Row {
+    let permits = if let ContenderKind::Semaphore(count) = entry.kind {
+        Number(count as u64)
+    } else {
+        Missing
+    };
     vec![
-        ("name", bytes(&it.name)),
-        ("kind", text(&it.kind)),
+        ("name", bytes(&entry.name)),
+        ("kind", text(&entry.kind)),
         ("permits", permits),
-        ("holds", Flag(it.is_holder)),
-        ("token", revision(it.contender.token)),
-        ("lease", lease(it.contender.lease)),
-        ("member", optional(it.contender.member.as_ref(), text)),
-        ("member_name", optional(it.contender.member_name.as_ref(), text)),
-        ("client", optional(it.contender.client.as_ref(), text)),
-        ("value", bytes(&it.contender.value)),
+        ("holds", Flag(entry.is_holder)),
+        ("token", revision(entry.contender.token)),
+        ("lease", lease(entry.contender.lease)),
+        ("member", optional(entry.contender.member.as_ref(), text)),
+        ("member_name", optional(entry.contender.member_name.as_ref(), text)),
+        ("client", optional(entry.contender.client.as_ref(), text)),
+        ("value", bytes(&entry.contender.value)),
     ]
 }
 
-pub(crate) fn usage(it: &PrefixUsage) -> Row {
+pub(crate) fn usage(usage: &PrefixUsage) -> Row {
     vec![
-        ("prefix", bytes(&it.prefix)),
-        ("keys", Number(it.keys)),
-        ("versions", Number(it.versions)),
-        ("live_bytes", Size(it.live_bytes)),
-        ("history_bytes", Size(it.history_bytes)),
+        ("prefix", bytes(&usage.prefix)),
+        ("keys", Number(usage.keys)),
+        ("versions", Number(usage.versions)),
+        ("live_bytes", Size(usage.live_bytes)),
+        ("history_bytes", Size(usage.history_bytes)),
     ]
 }
 
-pub(crate) fn entry(it: &LogEntry) -> Row {
+pub(crate) fn entry(entry: &LogEntry) -> Row {
     vec![
-        ("index", Number(it.index.get())),
-        ("term", Number(it.term.get())),
-        ("committed", Flag(it.is_committed)),
-        ("member", optional(it.member.as_ref(), text)),
-        ("client", optional(it.client.as_deref(), bytes)),
-        ("data_bytes", Size(it.data_bytes)),
-        ("description", text(&it.description)),
+        ("index", Number(entry.index.get())),
+        ("term", Number(entry.term.get())),
+        ("committed", Flag(entry.is_committed)),
+        ("member", optional(entry.member.as_ref(), text)),
+        ("client", optional(entry.client.as_deref(), bytes)),
+        ("data_bytes", Size(entry.data_bytes)),
+        ("description", text(&entry.description)),
     ]
 }
 
-pub(crate) fn difference(it: &KeyDifference) -> Row {
-    let (change, name, left, right) = match it {
+pub(crate) fn difference(difference: &KeyDifference) -> Row {
+    let (change, name, left, right) = match difference {
         KeyDifference::Removed(left) => ("removed", &left.key, Some(left), None),
         KeyDifference::Added(right) => ("added", &right.key, None, Some(right)),
         KeyDifference::Changed(left, right) => ("changed", &left.key, Some(left), Some(right)),
     };
-    let side = |it: &StoredKey| Object(key(it).split_off(1));
+    let side = |stored: &StoredKey| Object(key(stored).split_off(1));
     vec![
         ("key", bytes(name)),
         ("change", text(&change)),
@@ -283,16 +290,19 @@ pub(crate) fn difference(it: &KeyDifference) -> Row {
     ]
 }
 
-pub(crate) fn backup(it: &Backup, rescue: Option<&Rescue>) -> Row {
+pub(crate) fn backup(backup: &Backup, rescue: Option<&Rescue>) -> Row {
     vec![
-        ("cluster", text(&it.cluster)),
-        ("applied", Number(it.applied.get())),
-        ("revision", revision(it.revision)),
-        ("compacted", optional(it.compacted, revision)),
-        ("keys", Number(it.keys)),
-        ("file_bytes", Size(it.file_bytes)),
-        ("history_lost", Flag(rescue.is_some_and(|it| it.is_history_lost))),
-        ("lost_keys", list(rescue.map_or(&[], |it| &it.lost_keys), |lost| bytes(&lost.key))),
+        ("cluster", text(&backup.cluster)),
+        ("applied", Number(backup.applied.get())),
+        ("revision", revision(backup.revision)),
+        ("compacted", optional(backup.compacted, revision)),
+        ("keys", Number(backup.keys)),
+        ("file_bytes", Size(backup.file_bytes)),
+        ("history_lost", Flag(rescue.is_some_and(|rescue| rescue.is_history_lost))),
+        (
+            "lost_keys",
+            list(rescue.map_or(&[], |rescue| &rescue.lost_keys), |lost| bytes(&lost.key)),
+        ),
     ]
 }
 

@@ -3,7 +3,9 @@
 /// Returns printable characters as they are, a backslash as `\\`, and all other bytes as `\xNN`.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     let chunks = bytes.utf8_chunks();
-    chunks.flat_map(|it| [printable(&it.valid().replace('\\', r"\\")), hex(it.invalid())]).collect()
+    chunks
+        .flat_map(|chunk| [printable(&chunk.valid().replace('\\', r"\\")), hex(chunk.invalid())])
+        .collect()
 }
 
 /// Replaces the characters that are not printable by `\xNN`.

@@ -13,7 +13,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let dirs = ["a", "a/snap", "a/wal"].map(|dir| fs::read_dir(root.join(dir)).unwrap());
-    let paths = dirs.into_iter().flatten().map(|it| it.unwrap().path()).chain([root.join("b")]);
+    let paths =
+        dirs.into_iter().flatten().map(|entry| entry.unwrap().path()).chain([root.join("b")]);
     paths.map(|path| (path.clone(), fs::read(path).unwrap_or_default())).collect()
 }
 
@@ -86,7 +87,7 @@ fn commands_read_find_damage_and_rescue() {
         }
         fs::write(&path, intact).unwrap();
     }
-    for path in files(root).into_keys().filter(|it| it.is_file() && !it.ends_with("b")) {
+    for path in files(root).into_keys().filter(|path| path.is_file() && !path.ends_with("b")) {
         fs::rename(&path, format!("{}.aside-7", path.display())).unwrap();
     }
     check(root, "status a", 2, "set aside for cluster 7");
@@ -161,7 +162,8 @@ fn the_log_names_the_keys_of_nested_transactions() {
 fn a_long_table_has_little_padding_and_may_be_closed_early() {
     let root = written(|store| {
         for batch in 0..50 {
-            let puts: Vec<_> = (0..100).map(|it| Op::put(format!("{batch}/{it}"), "")).collect();
+            let puts: Vec<_> =
+                (0..100).map(|number| Op::put(format!("{batch}/{number}"), "")).collect();
             store.txn().then(puts).wait().unwrap();
         }
         store.put("3".repeat(4000), "").wait().unwrap();

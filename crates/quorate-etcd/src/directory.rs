@@ -24,7 +24,8 @@ pub(crate) struct MemberPaths {
     pub(crate) member: PathBuf,
     pub(crate) snap: PathBuf,
     pub(crate) wal: PathBuf,
-    /// It is hidden, because a node refuses a new directory that contains other files.
+    /// The temporary files of a restore. The directory is hidden, because a node refuses a new data
+    /// directory that contains other files.
     pub(crate) staging: PathBuf,
 }
 
@@ -60,7 +61,8 @@ impl MemberPaths {
 
     /// Fails if the files of a node are directly in `DATA`. The member would start without them.
     fn check_no_misplaced_member(&self) -> Result<()> {
-        // `snapshots` is also a common place for backups. Those of a node are named INDEX-TERM.
+        // Operators often keep backups in `snapshots`, so check the names: the snapshots of a node
+        // are named INDEX-TERM.
         let is_of_node = |name: &str| name.starts_with("0000") && name.contains(".snap");
         for dir in ["snap", "snapshots"].map(|name| self.data.join(name)) {
             ensure!(
@@ -74,7 +76,7 @@ impl MemberPaths {
         Ok(())
     }
 
-    /// Marks a restore as incomplete, and makes room for its files. Fails if another one runs.
+    /// Marks a restore as incomplete, by creating `staging`. Fails if that exists already.
     pub(crate) fn begin_restore(&self) -> Result<()> {
         let created = DirBuilder::new().mode(0o700).create(&self.staging);
         created.with_context(|| format!("cannot create {}", self.staging.display()))?;
@@ -98,7 +100,9 @@ impl MemberPaths {
                     .any(|end| name.ends_with(end))
         };
         for dir in [&self.wal, &self.snap, &self.member] {
-            find_files(dir, is_own)?.iter().try_for_each(|file| remove_file(file))?;
+            for file in find_files(dir, is_own)? {
+                remove_file(&file)?;
+            }
         }
         Ok(())
     }
@@ -108,7 +112,8 @@ impl MemberPaths {
 pub(crate) fn find_files(dir: &Path, is_selected: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let entries = unless_missing(entries).with_context(|| format!("cannot list {}", dir.display()));
-    let selected = entries?.into_iter().filter(|it| is_selected(&it.file_name().to_string_lossy()));
+    let selected =
+        entries?.into_iter().filter(|entry| is_selected(&entry.file_name().to_string_lossy()));
     Ok(selected.map(|entry| entry.path()).collect())
 }
 

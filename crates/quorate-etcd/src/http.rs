@@ -40,7 +40,7 @@ pub(crate) fn router(
 }
 
 async fn health(State(state): State<HttpState>, uri: Uri) -> impl IntoResponse {
-    let has_alarm = async || grpc::alarms(&state.node).await.is_ok_and(|it| !it.is_empty());
+    let has_alarm = async || grpc::alarms(&state.node).await.is_ok_and(|alarms| !alarms.is_empty());
     let is_corrupt = state.node.status().checks.divergence_alarm;
     let problem = if is_corrupt && !has_parameter(&uri, "exclude", Some("CORRUPT")) {
         Some("ALARM CORRUPT".to_owned())
@@ -64,10 +64,12 @@ async fn health(State(state): State<HttpState>, uri: Uri) -> impl IntoResponse {
 /// Returns a route for all checks of a probe, and one for each of them.
 fn probe_routes(probe: &'static str, checks: &'static [HealthCheck]) -> Router<HttpState> {
     let route = |checks| get(move |State(state), uri| run_probe(state, uri, probe, checks));
-    let all = Router::new().route(&format!("/{probe}"), route(checks));
-    checks
-        .chunks(1)
-        .fold(all, |all, one| all.route(&format!("/{probe}/{}", one[0].name()), route(one)))
+    let mut router = Router::new().route(&format!("/{probe}"), route(checks));
+    for check in checks {
+        router =
+            router.route(&format!("/{probe}/{}", check.name()), route(std::slice::from_ref(check)));
+    }
+    router
 }
 
 async fn run_probe(
@@ -78,8 +80,11 @@ async fn run_probe(
 ) -> (StatusCode, String) {
     let mut report = String::new();
     let mut has_failed = false;
-    for check in checks.iter().filter(|it| !has_parameter(&uri, "exclude", Some(it.name()))) {
+    for check in checks {
         let name = check.name();
+        if has_parameter(&uri, "exclude", Some(name)) {
+            continue;
+        }
         let problem = state.run_check(*check).await;
         let status = if problem.is_some() { "error" } else { "success" };
         let labels = [("type", probe), ("name", name), ("status", status)];
@@ -98,17 +103,18 @@ async fn run_probe(
     (StatusCode::OK, format!("{details}ok\n"))
 }
 
-/// Returns whether the query has a parameter, with this value or with any.
+/// Returns whether the query has the parameter `name`, with `value` if that is given.
 fn has_parameter(uri: &Uri, name: &str, value: Option<&str>) -> bool {
-    let mut pairs =
-        uri.query().unwrap_or("").split('&').map(|it| it.split_once('=').unwrap_or((it, "")));
-    pairs.any(|pair| pair.0 == name && value.is_none_or(|value| pair.1 == value))
+    uri.query().unwrap_or("").split('&').any(|parameter| {
+        let (found_name, found_value) = parameter.split_once('=').unwrap_or((parameter, ""));
+        found_name == name && value.is_none_or(|value| found_value == value)
+    })
 }
 
 async fn version() -> impl IntoResponse {
     let server = grpc::VERSION;
     let cluster = grpc::CLUSTER_VERSION;
-    // The fields have the order of etcd, because scripts cut this text.
+    // The fields have the order of etcd, because scripts extract them by position.
     let body =
         format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{cluster}"}}"#);
     ([(CONTENT_TYPE, JSON)], body)
@@ -161,7 +167,10 @@ impl HttpState {
 
     /// Returns why the member is not ready, or `None` if it is.
     async fn check_ready(&self) -> Option<String> {
-        let problem = grpc::check_ready(&self.node).await.err();
-        problem.or_else(|| (!self.availability.has_started()).then(|| "starting".to_owned()))
+        match grpc::check_ready(&self.node).await {
+            Err(problem) => Some(problem),
+            Ok(()) if !self.availability.has_started() => Some("starting".to_owned()),
+            Ok(()) => None,
+        }
     }
 }

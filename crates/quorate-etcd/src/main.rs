@@ -2,6 +2,12 @@
 //!
 //! `server/` shows how a service embeds the library: it opens a node with a transport, waits until
 //! the node is ready, serves requests, notices a halt, and closes the node.
+//!
+//! Freed memory must return to the system, also while the member is idle, so the feature `jemalloc`
+//! selects jemalloc with background threads. After 600 puts of 1 MiB and a compaction, one build
+//! kept 161 MiB resident with jemalloc, 1,022 MiB with glibc and 1,191 MiB with mimalloc. Calling
+//! `malloc_trim` would need `unsafe` code, and locks each arena. The feature is not a default one,
+//! because jemalloc needs `make` and takes two minutes to compile.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -30,22 +36,24 @@ use tracing::level_filters::LevelFilter;
 
 use self::settings::{ServerSettings, SettingValues, command_line, table};
 
-/// The allocator of glibc keeps freed memory resident.
+/// Replaces the allocator of glibc, which keeps freed memory resident.
 #[cfg(all(feature = "jemalloc", target_os = "linux"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     server::process::raise_file_limit();
-    let result = tokio::runtime::Runtime::new().map_err(Into::into).and_then(|runtime| {
-        let result = runtime.block_on(Box::pin(run()));
-        // The process does not wait for tasks, such as the stream of a client that reads nothing.
-        runtime.shutdown_background();
-        result
-    });
-    let Err(error) = result else { return ExitCode::SUCCESS };
+    let Err(error) = run_on_new_runtime() else { return ExitCode::SUCCESS };
     eprintln!("quorate-etcd: {}", describe(&error));
     ExitCode::FAILURE
+}
+
+fn run_on_new_runtime() -> Result<()> {
+    let runtime = tokio::runtime::Runtime::new()?;
+    let result = runtime.block_on(Box::pin(run()));
+    // The process does not wait for tasks, such as the stream of a client that reads nothing.
+    runtime.shutdown_background();
+    result
 }
 
 async fn run() -> Result<()> {
@@ -92,7 +100,11 @@ fn text_of(value: OsString) -> Result<String> {
 
 /// Returns an error with all of its causes. Some errors already contain the text of their cause.
 fn describe(error: &anyhow::Error) -> String {
-    error.chain().skip(1).map(ToString::to_string).fold(error.to_string(), |text, cause| {
-        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
-    })
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
 }

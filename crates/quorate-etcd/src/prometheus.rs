@@ -59,7 +59,8 @@ pub(crate) async fn render(handle: &PrometheusHandle, node: &Node) -> String {
     record_process();
     let page = handle.render();
     let id = node.id();
-    // The id can change, and the recorder would keep the series of each former one.
+    // This series bypasses the recorder: the id can change, and the recorder would keep a series
+    // for each former id.
     format!("{page}# TYPE etcd_server_id gauge\netcd_server_id{{server_id=\"{id}\"}} 1\n")
 }
 
@@ -97,11 +98,13 @@ fn record_process() {
     let resident_kib = resident.and_then(|text| text.trim().parse::<u64>().ok());
     let gauges = [
         ("process_resident_memory_bytes", resident_kib.map(|kib| kib << 10)),
-        ("process_open_fds", fs::read_dir("/proc/self/fd").ok().map(|it| it.count() as u64)),
+        ("process_open_fds", fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as u64)),
         ("process_max_fds", getrlimit(Resource::Nofile).current),
     ];
     for (name, value) in gauges {
-        value.into_iter().for_each(|value| set_gauge(name, value));
+        if let Some(value) = value {
+            set_gauge(name, value);
+        }
     }
     // This is a gauge because a counter can hold only whole seconds. `rate` works on both.
     if let Ok(time) = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)) {
@@ -119,8 +122,8 @@ struct WithEtcdNames(PrometheusRecorder);
 
 /// Returns the keys that a metric has in etcd.
 ///
-/// They have no other labels than in etcd: alerts count the series, and dashboards select a cluster
-/// by a label `cluster` that Prometheus adds.
+/// The keys have only the labels that etcd has, because alerts count the series, and dashboards
+/// select a cluster by a label `cluster` that Prometheus adds.
 fn etcd_keys(key: &Key) -> impl Iterator<Item = Key> {
     ETCD_NAMES.iter().filter(|(name, ..)| *name == key.name()).map(|&(_, name, peer_label)| {
         let peer = key.labels().filter(|label| label.key() == "peer");
@@ -164,6 +167,8 @@ struct SeveralHistograms(Vec<Histogram>);
 
 impl HistogramFn for SeveralHistograms {
     fn record(&self, value: f64) {
-        self.0.iter().for_each(|histogram| histogram.record(value));
+        for histogram in &self.0 {
+            histogram.record(value);
+        }
     }
 }

@@ -39,7 +39,9 @@ impl RequestBody {
             self.buffer.extend_from_slice(&part);
             return Ok(true);
         }
-        // Most clients read the error only after they have sent the whole request.
+
+        // Read and discard the rest, because most clients read the error only after they have sent
+        // the whole request.
         self.buffer = BytesMut::new();
         while let Ok(Some(part)) = self.parts.try_next().await {
             bytes += part.len();

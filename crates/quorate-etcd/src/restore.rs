@@ -45,24 +45,32 @@ pub(crate) async fn run(file: &str, values: &SettingValues) -> Result<()> {
     member.config().address(member.listed_address()?).validate()?;
     let paths = MemberPaths::new(&member);
     for dir in [&paths.member, &paths.wal] {
-        // The root of a new file system contains this directory.
+        // The directory can be the root of a new file system, which contains `lost+found`.
         let is_empty = find_files(dir, |name| name != "lost+found")?.is_empty();
         ensure!(is_empty, "{} is not empty: choose a new directory", dir.display());
     }
+
     let dirs = [&paths.wal, &paths.snap].into_iter().flat_map(|dir| dir.ancestors());
     let mut new_dirs: Vec<PathBuf> = dirs.filter(|dir| !dir.exists()).map(Into::into).collect();
-    // Each directory comes before its parent.
+    // Sort each directory before its parent, which is the order in which they can be removed.
     new_dirs.sort_by(|a, b| b.cmp(a));
     paths.create()?;
     paths.begin_restore()?;
+
     let options = ConvertOptions {
         skips_digest: values.is_true("skip-hash-check"),
         discards_auth: values.is_true("discard-auth"),
     };
     let restored = restore_file(Path::new(file), &member, &paths.staging, options).await;
-    // If the files cannot be removed, the mark of the incomplete restore stays.
-    if restored.is_err() && paths.remove_node().and_then(|()| paths.end_restore()).is_ok() {
-        new_dirs.iter().for_each(|dir| drop(fs::remove_dir(dir)));
+    if restored.is_err() {
+        // If the files cannot be removed, the mark of the incomplete restore stays.
+        let cleaned = paths.remove_node().and_then(|()| paths.end_restore());
+        if cleaned.is_ok() {
+            for dir in &new_dirs {
+                // A leftover directory is harmless, so report only the error of the restore.
+                let _ = fs::remove_dir(dir);
+            }
+        }
     }
     let Backup { keys, revision, .. } = restored?;
     paths.end_restore()?;
@@ -107,20 +115,20 @@ async fn create_member(member: &MemberSettings, backup: &Path) -> Result<()> {
 
 /// Logs the outcome of a restore into `data_dir`. Call it before a ready member admits clients.
 ///
-/// The first member of a restored cluster that calls this records the first revision. No client has
-/// compacted the history until then.
+/// The first member of a restored cluster that calls this records the oldest revision in an
+/// attribute. That is still the revision of the restore, because no client has compacted yet.
 pub(crate) async fn report_outcome(node: &Node, data_dir: &Path) -> quorate::Result<()> {
     let current = RestoreMark::of_node(node);
     let attributes = node.store().attributes();
     let is_restored_cluster = current.revision.get() >= REVISION_BUMP;
     let stored = if is_restored_cluster { attributes.get(ORIGIN_ATTRIBUTE).await? } else { None };
-    // A backup contains the attribute of its own cluster.
+    // Ignore an attribute that came with the backup: it describes the earlier cluster.
     let stored = stored.and_then(|bytes| RestoreMark::decode(&bytes));
     let stored = stored.filter(|origin| origin.cluster == current.cluster);
     if let Some(mark) = RestoreMark::read(data_dir) {
         mark.log_outcome(stored.unwrap_or(current));
         // If this fails, the next start repeats the message.
-        drop(fs::remove_file(data_dir.join(MARK_FILE)));
+        let _ = fs::remove_file(data_dir.join(MARK_FILE));
     }
     if is_restored_cluster && stored.is_none() {
         attributes.put(ORIGIN_ATTRIBUTE, current.encode()).await?;
@@ -157,7 +165,9 @@ impl RestoreMark {
         format!("{} {}", self.cluster.get(), self.revision.get())
     }
 
-    /// Fails if the member was restored alone, and would serve writes beside those of its list.
+    /// Fails if the member was restored alone, but `initial-cluster` names other members.
+    ///
+    /// The member would accept writes independently of those members.
     pub(crate) async fn check_members(self, node: &Node, member: &MemberSettings) -> Result<()> {
         if !member.has_others() || node.status().cluster != self.cluster {
             return Ok(());
@@ -172,7 +182,8 @@ impl RestoreMark {
             member.data_dir.display(),
             member.name
         );
-        // etcd starts here, and the usual recovery of a kubeadm cluster relies on that.
+        // Only warn for a directory that etcd has restored. etcd starts in this case, and the usual
+        // recovery of a kubeadm cluster relies on that.
         tracing::warn!(
             "this member was restored as a cluster of one member, and ignores initial-cluster: \
              stop the other members, and add them again with empty directories"

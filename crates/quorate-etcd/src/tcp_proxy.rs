@@ -39,16 +39,27 @@ pub(crate) async fn run(values: &SettingValues) -> Result<()> {
 
 /// Passes each connection to the next endpoint that accepts it.
 struct TcpProxy {
-    /// The addresses, each with the time at which it has last failed.
-    endpoints: Vec<(HostResolver, Mutex<Option<Instant>>)>,
+    endpoints: Vec<ProxyEndpoint>,
+    /// The number of connections so far, which selects the first endpoint to try.
     connections: AtomicUsize,
     retry_delay: Duration,
 }
 
+struct ProxyEndpoint {
+    host: HostResolver,
+    /// The time of the last failure. `None` if the last attempt has succeeded.
+    failed_at: Mutex<Option<Instant>>,
+}
+
 impl TcpProxy {
     fn new(addresses: impl IntoIterator<Item = String>, retry_delay: Duration) -> Self {
-        let endpoints =
-            addresses.into_iter().map(|it| (HostResolver::new(&it), Mutex::new(None))).collect();
+        let endpoints = addresses
+            .into_iter()
+            .map(|address| ProxyEndpoint {
+                host: HostResolver::new(&address),
+                failed_at: Mutex::new(None),
+            })
+            .collect();
         Self { endpoints, connections: AtomicUsize::new(0), retry_delay }
     }
 
@@ -71,22 +82,26 @@ impl TcpProxy {
         let first = self.connections.fetch_add(1, Ordering::Relaxed).checked_rem(order.len())?;
         order.rotate_left(first);
         // Failed endpoints come last, but are still tried: all members may have restarted.
-        order.sort_by_cached_key(|(_, failed)| {
-            failed.lock().is_some_and(|time| time.elapsed() < self.retry_delay)
+        order.sort_by_cached_key(|endpoint| {
+            endpoint.failed_at.lock().is_some_and(|time| time.elapsed() < self.retry_delay)
         });
         let last = order.len() - 1;
-        for (nth, (host, failed)) in order.into_iter().enumerate() {
+        for (nth, ProxyEndpoint { host, failed_at }) in order.into_iter().enumerate() {
             // A slow lookup continues after the timeout, so a later connection can use its result.
             let limit = if nth == last { Duration::MAX } else { NEXT_ENDPOINT_DELAY };
-            match timeout(limit, host.connect()).await.unwrap_or_else(|it| Err(it.into())) {
+            match timeout(limit, host.connect()).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
+            {
                 Ok(member) => {
-                    *failed.lock() = None;
+                    *failed_at.lock() = None;
                     return Some(member);
                 }
-                Err(error) if failed.lock().replace(Instant::now()).is_none() => {
-                    tracing::warn!(address = host.host(), %error, "cannot connect to an endpoint");
+                Err(error) => {
+                    let earlier_failure = failed_at.lock().replace(Instant::now());
+                    if earlier_failure.is_none() {
+                        let address = host.host();
+                        tracing::warn!(address, %error, "cannot connect to an endpoint");
+                    }
                 }
-                Err(_) => {}
             }
         }
         None

@@ -67,9 +67,15 @@ pub(super) struct SimBackend {
     member: AtomicU64,
     /// The time of the member's own clock at its last event loop iteration, in nanoseconds.
     iterated_at: AtomicU64,
-    /// The version of the member list, and the name of each member.
-    names: Mutex<(Index, BTreeMap<NodeId, String>)>,
+    names: Mutex<MemberNames>,
     wakeups: Arc<Wakeups>,
+}
+
+/// The name of each member in one version of the member list.
+#[derive(Default)]
+struct MemberNames {
+    version: Index,
+    by_id: BTreeMap<NodeId, String>,
 }
 
 /// The members that received a request while the world was locked, for example from a callback.
@@ -130,6 +136,7 @@ impl SimBackend {
         runtime.try_local_now(self.position).unwrap_or_else(last_iteration)
     }
 
+    /// Copies the state of the core that handles read without locking the world.
     pub(super) fn publish(&self, core: &Core) {
         self.leads_alone.store(core.leads_alone(), Ordering::Relaxed);
         self.current_as_of.store(core.current_as_of().nanos(), Ordering::Relaxed);
@@ -137,17 +144,19 @@ impl SimBackend {
         self.member.store(core.address().node.get(), Ordering::Relaxed);
         self.term.store(core.term().get(), Ordering::Relaxed);
         self.format.store(core.format().get(), Ordering::Relaxed);
+
         let members = core.machine().members();
         let mut names = self.names.lock();
-        if names.0 != members.version() || names.1.is_empty() {
-            *names =
-                (members.version(), members.iter().map(|it| (it.id, it.name.clone())).collect());
+        if names.version != members.version() || names.by_id.is_empty() {
+            names.version = members.version();
+            names.by_id = members.iter().map(|member| (member.id, member.name.clone())).collect();
         }
     }
 
     /// Rejects all further requests. `cause` is the error if the member halted.
     pub(super) fn end(&self, cause: Option<Arc<Error>>) {
-        drop(self.ended.set(cause));
+        // If the process has already ended, the first cause stays.
+        let _ = self.ended.set(cause);
         self.leads_alone.store(false, Ordering::Relaxed);
         self.mailbox.close();
         self.watches.shut_down();
@@ -225,7 +234,8 @@ impl Scheduler for SimBackend {
     }
 
     fn defer(&self, task: Box<dyn FnOnce() + Send>) {
-        // Responses are sent while the world is locked, and the task may need to lock it itself.
+        // Responses are sent while the world is locked, and the task may need that lock, so it runs
+        // later.
         let Some(runtime) = self.runtime.upgrade() else { return };
         runtime.defer(task);
     }
@@ -253,12 +263,12 @@ impl LocalData for SimBackend {
     }
 
     fn member_name(&self, member: NodeId) -> Option<String> {
-        self.names.lock().1.get(&member).cloned()
+        self.names.lock().by_id.get(&member).cloned()
     }
 
     fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {
         let runtime = self.runtime.upgrade();
-        runtime.and_then(|it| it.clients_of(self.position, leases)).unwrap_or_default()
+        runtime.and_then(|runtime| runtime.clients_of(self.position, leases)).unwrap_or_default()
     }
 }
 

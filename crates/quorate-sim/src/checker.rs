@@ -2,7 +2,9 @@
 
 use crate::client::SimClient;
 use crate::node::SimNode;
-use quorate::internals::{Core, Driver, Instant, LogWrite, Mailbox, MemberPlan};
+#[cfg(feature = "selftest")]
+use quorate::internals::Instant;
+use quorate::internals::{Core, Driver, LogWrite, Mailbox, MemberPlan};
 use quorate::members::MemberState;
 use quorate::{Error, FormatRange, NodeId};
 
@@ -28,7 +30,7 @@ pub(crate) enum MemberEvent<'a> {
 }
 
 impl<'a> MemberEvent<'a> {
-    /// Returns the machine and its core, if the event contains a replica.
+    /// Returns the machine and its core, if the event contains a core.
     pub(crate) fn core(&self) -> Option<(NodeId, &'a Core)> {
         match *self {
             Self::Opened { node, core }
@@ -41,6 +43,7 @@ impl<'a> MemberEvent<'a> {
 
 /// The clocks of all members and clients at the time of an event.
 #[derive(Clone, Copy)]
+#[cfg_attr(not(feature = "selftest"), expect(dead_code, reason = "only leases need the time"))]
 pub(crate) struct Clocks<'a> {
     /// The simulated time in nanoseconds, on which all clocks are based.
     pub(super) true_time: u64,
@@ -49,16 +52,19 @@ pub(crate) struct Clocks<'a> {
 }
 
 impl Clocks<'_> {
+    #[cfg(feature = "selftest")]
     pub(crate) fn true_time(&self) -> Instant {
         Instant::from_nanos(self.true_time)
     }
 
     /// Returns the addresses at which a machine receives envelopes.
     pub(crate) fn addresses(&self, node: NodeId) -> &[String] {
-        self.nodes.iter().find(|it| it.id == node).map_or(&[], |it| &it.addresses)
+        let machine = self.nodes.iter().find(|machine| machine.id == node);
+        machine.map_or(&[], |machine| &machine.addresses)
     }
 
     /// Returns the time of the own clock of each member and client.
+    #[cfg(feature = "selftest")]
     pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, Instant)> {
         let clients = self.clients.iter().map(|client| (client.id, client.clock));
         let all = self.nodes.iter().map(|node| (node.id, node.clock)).chain(clients);
@@ -126,9 +132,9 @@ pub(super) fn is_open(core: &Core) -> bool {
     core.machine().members().is_open()
 }
 
-/// Returns whether a node is a standby, a permanent learner, or a voter that replaces no other.
+/// Returns whether a node is a standby, a permanent learner, or a voter that replaces no member.
 pub(super) fn has_final_role(core: &Core) -> bool {
-    let own = core.machine().members().get(core.address().node);
-    own.is_some_and(|own| core.machine().members().has_final_role(own))
+    let members = core.machine().members();
+    members.get(core.address().node).is_some_and(|own| members.has_final_role(own))
         && core.inspector().is_member()
 }

@@ -43,13 +43,17 @@ impl SimClientHost {
 
 impl ClientHost for SimClientHost {
     fn wake(&self) {
-        self.waker.lock().iter().for_each(Waker::wake_by_ref);
+        if let Some(waker) = &*self.waker.lock() {
+            waker.wake_by_ref();
+        }
     }
 }
 
 impl Scheduler for SimClientHost {
     fn now(&self) -> Instant {
-        if let Some(now) = self.runtime.upgrade().and_then(|it| it.try_local_now(self.position)) {
+        if let Some(runtime) = self.runtime.upgrade()
+            && let Some(now) = runtime.try_local_now(self.position)
+        {
             self.last_now.store(now.nanos(), Ordering::Relaxed);
         }
         Instant::from_nanos(self.last_now.load(Ordering::Relaxed))
@@ -99,8 +103,9 @@ pub(super) const MEMBER_END: usize = 1;
 pub(super) struct SimSocket {
     /// The position of the client or the member that has this end.
     pub(super) owner: usize,
-    /// The bytes for this end, each with its time of arrival. Empty bytes end the stream.
-    pub(super) inbox: VecDeque<(u64, Bytes)>,
+    /// The pieces that the other end has sent and the owner has not read, oldest first.
+    pub(super) inbox: VecDeque<Piece>,
+    /// The total size of the pieces in `inbox`.
     pub(super) inbox_bytes: usize,
     /// Whether the owner has closed this end, or is about to find out that it was reset.
     pub(super) is_closed: bool,
@@ -109,23 +114,39 @@ pub(super) struct SimSocket {
     pub(super) waker: Option<Waker>,
 }
 
+/// Bytes of a stream that arrive together. An empty piece ends the stream.
+pub(super) struct Piece {
+    pub(super) arrives_at: u64,
+    pub(super) bytes: Bytes,
+}
+
 impl SimSocket {
     pub(super) fn wake(&self) {
-        self.waker.iter().for_each(Waker::wake_by_ref);
+        if let Some(waker) = &self.waker {
+            waker.wake_by_ref();
+        }
     }
 }
 
 impl SimConnection {
-    /// Loses all bytes, now and later. Only the ends for which `notices` is true find out.
+    /// Loses all bytes that are on their way, and all that are written later.
+    ///
+    /// `notices` says for each end whether its owner finds out that the connection is broken.
     pub(super) fn reset(&mut self, notices: [bool; 2]) {
         self.held_until = u64::MAX;
-        for (socket, _) in self.sockets.iter_mut().zip(notices).filter(|(_, notices)| *notices) {
-            socket.is_closed = true;
-            socket.wake();
+        for (socket, notices) in self.sockets.iter_mut().zip(notices) {
+            if notices {
+                socket.is_closed = true;
+                socket.wake();
+            }
         }
     }
 
-    /// Returns one end, and then the other end.
+    pub(super) fn has_open_end(&self) -> bool {
+        self.sockets.iter().any(|socket| !socket.is_closed)
+    }
+
+    /// Returns the end `own`, and then the other end.
     pub(super) fn ends(&mut self, own: usize) -> [&mut SimSocket; 2] {
         let [client, member] = &mut self.sockets;
         if own == CLIENT_END { [client, member] } else { [member, client] }

@@ -33,7 +33,7 @@ pub struct Clock {
 impl Clock {
     /// Returns how long the simulation has run, or zero if its cluster was dropped.
     pub fn now(&self) -> Duration {
-        let now = self.shared.upgrade().map_or(0, |shared| shared.world.lock().now());
+        let now = self.shared.upgrade().map_or(0, |shared| shared.world.lock().cx.now);
         Duration::from_nanos(now)
     }
 
@@ -59,10 +59,10 @@ impl Future for Sleep {
         let Some(shared) = Weak::upgrade(&self.shared) else { return Poll::Ready(()) };
         let until = nanos(self.until);
         let mut world = shared.world.lock();
-        if world.now() >= until {
+        if world.cx.now >= until {
             return Poll::Ready(());
         }
-        world.wake_at(until, context.waker().clone());
+        world.cx.wake_at(until, context.waker().clone());
         Poll::Pending
     }
 }

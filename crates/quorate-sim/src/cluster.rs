@@ -16,16 +16,18 @@ use parking_lot::Mutex;
 use self::builder::Builder;
 use crate::checker::is_open;
 use crate::clock::Clock;
+#[cfg(feature = "selftest")]
 use crate::coverage::RarePath;
 use crate::failure::Failure;
 use crate::node::SimNode;
 use crate::rng::Seed;
 use crate::simulation::Simulation;
-use crate::trace::TraceEvent;
+#[cfg(feature = "selftest")]
+use quorate::internals::Instant;
 use quorate::internals::{
-    Backend, ErrorInternals, ErrorKind, Instant, RaftRole, StoreInternals, nanos, transfer_leader,
+    Backend, ErrorInternals, ErrorKind, StoreInternals, nanos, transfer_leader,
 };
-use quorate::{Call, Error, NodeId, Result, Store};
+use quorate::{Call, Error, NodeId, Result, Role, Store};
 
 /// A simulated cluster. Clones are cheap, so a task can own a clone and inject faults.
 ///
@@ -90,7 +92,7 @@ impl Cluster {
 
     /// Returns the seed of the simulation.
     pub fn seed(&self) -> Seed {
-        self.shared.world.lock().seed
+        self.shared.world.lock().cx.seed
     }
 
     /// Returns the names of the members, in order.
@@ -99,7 +101,12 @@ impl Cluster {
     /// machines that are switched off.
     pub fn names(&self) -> Vec<String> {
         let world = self.shared.world.lock();
-        world.nodes.iter().filter(|node| !node.is_retired()).map(|node| node.name.clone()).collect()
+        world
+            .machines
+            .iter()
+            .filter(|node| !node.is_retired())
+            .map(|node| node.name.clone())
+            .collect()
     }
 
     /// Returns the clock of the simulation.
@@ -137,11 +144,10 @@ impl Cluster {
     pub(super) fn backend(&self, member: &str) -> Result<Arc<dyn Backend>> {
         let position = self.position(member)?;
         let world = self.shared.world.lock();
-        let running = world.nodes.get(position).and_then(SimNode::running);
-        let Some(running) = running else {
+        let Some(running) = world.machines.running(position) else {
             return Err(Error::new(ErrorKind::Closed, format!("{member} is down")));
         };
-        Ok(Arc::clone(&running.api) as Arc<dyn Backend>)
+        Ok(Arc::clone(&running.backend) as Arc<dyn Backend>)
     }
 
     /// Returns the name of the leader with the highest term; `None` if no running member leads.
@@ -150,11 +156,12 @@ impl Cluster {
     pub fn leader(&self) -> Option<String> {
         let world = self.shared.world.lock();
         let leads = |node: &SimNode| {
-            let status = node.core()?.status();
-            let rank = (node.core().is_some_and(is_open), status.term);
-            (status.role == RaftRole::Leader).then(|| (rank, node.name.clone()))
+            let core = node.core()?;
+            let status = core.status();
+            let rank = (is_open(core), status.raft.term);
+            (status.raft.role == Role::Leader).then(|| (rank, node.name.clone()))
         };
-        world.nodes.iter().filter_map(leads).max().map(|(_, name)| name)
+        world.machines.iter().filter_map(leads).max().map(|(_, name)| name)
     }
 
     /// Returns whether the process of a member is running.
@@ -164,8 +171,7 @@ impl Cluster {
     /// [`is_invalid`](Error::is_invalid) if no member has this name.
     pub fn is_up(&self, member: &str) -> Result<bool> {
         let position = self.position(member)?;
-        let world = self.shared.world.lock();
-        Ok(world.nodes.get(position).is_some_and(|node| node.running().is_some()))
+        Ok(self.shared.world.lock().machines.running(position).is_some())
     }
 
     /// Returns the id of a member.
@@ -179,16 +185,11 @@ impl Cluster {
         self.with_machine(member, |node| node.member)
     }
 
-    /// Returns the permanent id of a member's machine, which the checkers use.
-    pub(super) fn machine_id(&self, member: &str) -> Result<NodeId> {
-        self.with_machine(member, |node| node.id)
-    }
-
     pub(super) fn position(&self, member: &str) -> Result<usize> {
         let world = self.shared.world.lock();
-        let found = world.nodes.iter().position(|node| node.name == member);
+        let found = world.machines.iter().position(|node| node.name == member);
         found.ok_or_else(|| {
-            let names: Vec<&str> = world.nodes.iter().map(|node| &*node.name).collect();
+            let names: Vec<&str> = world.machines.iter().map(|node| &*node.name).collect();
             Error::invalid(format!("no member {member:?}: the members are {}", names.join(", ")))
         })
     }
@@ -232,10 +233,10 @@ impl Cluster {
             if holds(self) {
                 return Ok(true);
             }
-            let next = self.shared.world.lock().next_at();
+            let next = self.shared.world.lock().cx.queue.next_at();
             let idle = self.shared.is_idle();
             if idle && next.is_none_or(|at| Duration::from_nanos(at) > end) {
-                self.shared.world.lock().advance_to(nanos(end));
+                self.shared.world.lock().cx.advance_to(nanos(end));
                 return Ok(holds(self));
             }
             if !self.shared.step() {
@@ -267,10 +268,7 @@ impl Cluster {
         });
         self.run_until(TIMEOUT, |_| slot.lock().is_some())?;
         let output = slot.lock().take();
-        output.ok_or_else(|| {
-            self.fail(format!("a future was not ready after {TIMEOUT:?}"));
-            self.failure().unwrap_or_else(|| Failure::unknown(self.seed()))
-        })
+        output.ok_or_else(|| self.fail_with(format!("a future was not ready after {TIMEOUT:?}")))
     }
 
     /// Runs the cluster until a member leads, and returns its name.
@@ -281,10 +279,7 @@ impl Cluster {
     pub fn wait_for_leader(&self) -> Result<String, Failure> {
         const TIMEOUT: Duration = Duration::from_secs(60);
         self.run_until(TIMEOUT, |cluster| cluster.leader().is_some())?;
-        self.leader().ok_or_else(|| {
-            self.fail(format!("no member leads after {TIMEOUT:?}"));
-            self.failure().unwrap_or_else(|| Failure::unknown(self.seed()))
-        })
+        self.leader().ok_or_else(|| self.fail_with(format!("no member leads after {TIMEOUT:?}")))
     }
 
     /// Ends all tasks and faults, waits until the members have converged, and runs the final
@@ -305,8 +300,8 @@ impl Cluster {
             self.fail(format!("members differ {TIMEOUT:?} after the end of all faults"));
         }
         let mut world = self.shared.world.lock();
-        if world.has_quorum() {
-            world.check_end();
+        if world.machines.has_quorum() {
+            world.checks().check_end();
         }
         drop(world);
         self.failure().map_or(Ok(()), Err)
@@ -314,29 +309,42 @@ impl Cluster {
 
     /// Returns the first failure, if there was one.
     pub fn failure(&self) -> Option<Failure> {
-        self.shared.world.lock().failure().cloned()
+        self.shared.world.lock().cx.failure().cloned()
     }
 
     /// Reports a failure that one of your own checks has found.
     pub fn fail(&self, message: impl Into<String>) {
-        self.shared.world.lock().fail(message.into());
+        self.shared.world.lock().cx.fail(message.into());
+    }
+
+    /// Reports a failure, and returns the first failure of the simulation.
+    fn fail_with(&self, message: String) -> Failure {
+        self.fail(message);
+        self.failure().unwrap_or_else(|| Failure::unknown(self.seed()))
     }
 
     /// Returns a hash of the event log. Equal runs have equal hashes.
     pub fn trace_hash(&self) -> u64 {
-        self.shared.world.lock().trace.hash()
+        self.shared.world.lock().cx.trace.hash()
     }
 
     /// Adds a custom line to the event log.
     pub fn note(&self, text: impl Into<String>) {
-        self.shared.world.lock().add(TraceEvent::Note { text: text.into() });
+        self.shared.world.lock().cx.note(text.into());
     }
 }
 
-/// Methods for the simulation runs of this crate.
+/// Methods for the tests of quorate itself.
+#[cfg(feature = "selftest")]
 impl Cluster {
+    /// Returns the permanent id of a member's machine, which the checkers use.
+    pub(super) fn machine_id(&self, member: &str) -> Result<NodeId> {
+        self.with_machine(member, |node| node.id)
+    }
+
+    /// Returns the global time of the simulation.
     pub(super) fn instant(&self) -> Instant {
-        Instant::from_nanos(self.shared.world.lock().now())
+        Instant::from_nanos(self.shared.world.lock().cx.now)
     }
 
     /// Polls a task, or processes an event that is due at the current time.
@@ -344,18 +352,18 @@ impl Cluster {
     /// Returns false if no task or event is ready, and after a failure.
     pub(super) fn step_now(&self) -> bool {
         let world = self.shared.world.lock();
-        let is_due = world.next_at().is_some_and(|at| at <= world.now);
+        let is_due = world.cx.queue.next_at().is_some_and(|at| at <= world.cx.now);
         drop(world);
         (is_due || !self.shared.is_idle()) && self.shared.step()
     }
 
     pub(super) fn has_failed(&self) -> bool {
-        self.shared.world.lock().has_failed()
+        self.shared.world.lock().cx.has_failed()
     }
 
     /// Records that a rare path was reached.
     pub(super) fn record_rare_path(&self, path: RarePath) {
-        self.shared.world.lock().coverage.hit(path);
+        self.shared.world.lock().cx.coverage.hit(path);
     }
 
     /// Returns whether the members have converged and all pauses and stalls have ended.
@@ -367,7 +375,7 @@ impl Cluster {
 
     /// Returns whether enough members can run to form a quorum.
     pub(super) fn has_quorum(&self) -> bool {
-        self.shared.world.lock().has_quorum()
+        self.shared.world.lock().machines.has_quorum()
     }
 }
 

@@ -23,18 +23,24 @@ impl World {
     /// Stalls a disk until a script resumes it.
     ///
     /// While the disk is stalled, its operations complete only when the test calls
-    /// [`write`](Self::write) or [`run_snapshot_job`](Self::run_snapshot_job).
+    /// [`complete_write`](Self::complete_write) or [`run_snapshot_job`](Self::run_snapshot_job).
     pub(super) fn stall_until_resumed(&mut self, position: usize) {
-        if let Some(node) = self.nodes.get_mut(position) {
+        if let Some(node) = self.machines.get_mut(position) {
             node.stalled_until = NEVER;
+        }
+    }
+
+    /// Writes the current batch of a member now. The member halts if the write fails.
+    pub(super) fn complete_write(&mut self, position: usize) {
+        if let Err(error) = self.logs().write(position) {
+            self.stopper().halt(position, error);
         }
     }
 
     /// Advances the clock of one member only.
     pub(super) fn advance(&mut self, position: usize, duration: Duration) {
-        let now = self.now;
-        if let Some(node) = self.nodes.get_mut(position) {
-            node.clock.jump(now, duration);
+        if let Some(node) = self.machines.get_mut(position) {
+            node.clock.jump(self.cx.now, duration);
         }
         self.schedule_iteration(position);
     }
@@ -66,13 +72,15 @@ impl ControlledCluster {
     pub fn new(builder: Builder) -> Result<Self> {
         let cluster = builder.build()?;
         let mut world = cluster.shared.world.lock();
-        world.is_manual = true;
-        let members = world.nodes.len();
+        world.cx.is_manual = true;
+        let members = world.machines.len();
         for from in 0..members {
             world.stall_until_resumed(from);
-            (0..members).for_each(|to| world.network.hold(from, to, true));
+            for to in 0..members {
+                world.network.hold(from, to, true);
+            }
         }
-        let tick = world.nodes.first().map(|node| node.settings.tick);
+        let tick = world.machines.first().map(|node| node.settings.tick);
         drop(world);
         let controlled = Self { cluster, tick: tick.unwrap_or_default() };
         controlled.run_until_idle();
@@ -98,9 +106,9 @@ impl ControlledCluster {
     /// Completes the current write of a member's disk. Returns false if no write was pending.
     pub fn sync(&self, member: usize) -> bool {
         let mut world = self.cluster.shared.world.lock();
-        let running = world.nodes.get(member).and_then(SimNode::running);
+        let running = world.machines.running(member);
         let is_writing = running.is_some_and(|running| running.writing.is_some());
-        world.write(member);
+        world.complete_write(member);
         drop(world);
         self.run_until_idle();
         is_writing
@@ -109,7 +117,7 @@ impl ControlledCluster {
     /// Completes the oldest snapshot job of a member. Returns false if no job was pending.
     pub fn run_snapshot_job(&self, member: usize) -> bool {
         let mut world = self.cluster.shared.world.lock();
-        let running = world.nodes.get(member).and_then(SimNode::running);
+        let running = world.machines.running(member);
         let is_working = running.is_some_and(|running| running.is_job_running);
         if is_working {
             world.run_snapshot_job(member);
@@ -122,8 +130,8 @@ impl ControlledCluster {
     /// Passes an input to the replica of a member.
     pub fn report(&self, member: usize, input: Input) {
         let mut world = self.cluster.shared.world.lock();
-        if let Some(running) = world.nodes.get(member).and_then(SimNode::running) {
-            running.api.mailbox.push_report(input);
+        if let Some(running) = world.machines.running(member) {
+            running.backend.mailbox.push_report(input);
             world.schedule_iteration(member);
         }
         drop(world);
@@ -132,28 +140,28 @@ impl ControlledCluster {
 
     /// Calls `inspect` with the replica of a member, unless the member is down.
     pub fn inspect<T>(&self, member: usize, inspect: impl FnOnce(&Core) -> T) -> Option<T> {
-        self.cluster.shared.world.lock().nodes.get(member).and_then(SimNode::core).map(inspect)
+        self.cluster.shared.world.lock().machines.get(member).and_then(SimNode::core).map(inspect)
     }
 
     /// Returns the envelope address of a member, or `None` if the member has never opened.
     pub fn address(&self, member: usize) -> Option<EnvelopeAddress> {
-        self.cluster.shared.world.lock().trace.address(member)
+        self.cluster.shared.world.lock().cx.trace.address(member)
     }
 
     /// Calls `change` with the envelopes that wait on held links, oldest first.
     pub fn in_flight<T>(&self, change: impl FnOnce(&mut Vec<HeldEnvelope>) -> T) -> T {
-        change(&mut self.cluster.shared.world.lock().held)
+        change(&mut self.cluster.shared.world.lock().network.held)
     }
 
     /// Delivers an envelope with any sender and content.
     pub fn deliver(&self, from: NodeId, to: usize, envelope: Bytes) {
-        self.cluster.shared.world.lock().deliver(from, to, envelope);
+        self.cluster.shared.world.lock().deliveries().deliver(from, to, envelope);
         self.run_until_idle();
     }
 
     /// Delivers an envelope from a non-member, if a real transport would accept the id `from`.
     pub fn deliver_from_stranger(&self, from: NodeId, to: usize, envelope: Bytes) {
-        self.cluster.shared.world.lock().deliver_from_stranger(from, to, envelope);
+        self.cluster.shared.world.lock().deliveries().deliver_from_stranger(from, to, envelope);
         self.run_until_idle();
     }
 
@@ -162,11 +170,11 @@ impl ControlledCluster {
     /// Call this when a member receives a forged message, because Raft cannot protect the log from
     /// members that lie.
     pub fn allow_byzantine(&self) {
-        self.cluster.shared.world.lock().allow_byzantine();
+        self.cluster.shared.world.lock().checkers.allow_byzantine();
     }
 
     /// Returns why a member has halted, if it has.
     pub fn halt_reason(&self, member: usize) -> Option<String> {
-        self.cluster.shared.world.lock().trace.halt_reason(member)
+        self.cluster.shared.world.lock().cx.trace.halt_reason(member)
     }
 }

@@ -7,19 +7,22 @@
 //! envelopes between members, and from the results that clients receive. The member itself counts
 //! the paths that are not visible from outside
 //! ([`CoreCounters`](quorate::internals::CoreCounters)).
+//!
+//! A build without the feature `selftest` counts nothing.
 
+#[cfg(feature = "selftest")]
+mod calls;
+#[cfg(feature = "selftest")]
+mod counts;
+#[cfg(not(feature = "selftest"))]
+mod disabled;
+#[cfg(feature = "selftest")]
 mod members;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-
-use crate::disk::MemoryDisk;
-use crate::faults::Fault;
-use crate::history::{CallError, CallResponse, History, Operation, RecordedCall};
-pub(super) use members::Coverage;
-use members::StaleLeaderPeriod;
-use quorate::internals::{CompareCondition, CompareOperator, CompareTarget, Settings, TxnCommand};
-use quorate::{Config, Index, Revision, Vfs, WriteOutcome};
+#[cfg(not(feature = "selftest"))]
+pub(super) use self::disabled::Coverage;
+#[cfg(feature = "selftest")]
+pub(super) use self::members::Coverage;
 
 macro_rules! coverage {
     ($($group:ident { $($path:ident = $name:literal;)+ })+) => {
@@ -34,10 +37,15 @@ macro_rules! coverage {
         /// ```
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
+        #[cfg_attr(
+            not(feature = "selftest"),
+            expect(dead_code, reason = "only the real coverage detects most paths")
+        )]
         pub enum RarePath {
             $($(#[doc = concat!("Reached when ", $name, ".")] $path,)+)+
         }
 
+        #[cfg(feature = "selftest")]
         impl RarePath {
             /// All rare paths.
             pub const ALL: &'static [Self] = &[$($(Self::$path,)+)+];
@@ -83,6 +91,7 @@ macro_rules! coverage {
 }
 
 /// The kind of clients that a run needs in order to reach a path.
+#[cfg(feature = "selftest")]
 enum ClientKind {
     All,
     /// Clients that read and write.
@@ -225,146 +234,9 @@ coverage! {
     }
 }
 
-impl fmt::Display for RarePath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+#[cfg(feature = "selftest")]
+impl std::fmt::Display for RarePath {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.pad(self.name())
-    }
-}
-
-/// Returns the indexes of the snapshots on `disk` that the member has marked as damaged.
-pub(super) fn broken_snapshots(disk: &MemoryDisk, config: &Config) -> BTreeSet<Index> {
-    let names = disk.list(&Settings::new(config).data_dir.join("snap")).unwrap_or_default();
-    let broken = names.iter().filter_map(|name| {
-        let (index, _) = name.strip_suffix(".broken")?.split_once('-')?;
-        u64::from_str_radix(index, 16).ok().map(Index::new)
-    });
-    broken.collect()
-}
-
-/// How often each fault occurred and each rare path was reached.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct CoverageCounts {
-    pub(super) faults: BTreeMap<Fault, u64>,
-    pub(super) paths: BTreeMap<RarePath, u64>,
-}
-
-impl CoverageCounts {
-    fn hit(&mut self, path: RarePath) {
-        *self.paths.entry(path).or_default() += 1;
-    }
-
-    /// Counts `path` once for each increment of a counter from `before` to `now`.
-    fn add(&mut self, path: RarePath, before: u64, now: u64) {
-        if now > before {
-            *self.paths.entry(path).or_default() += now - before;
-        }
-    }
-}
-
-// ---- results of clients
-
-/// A successful compaction, with the sequence numbers of its start and its end in the history.
-struct CompactionCall {
-    invoked: u64,
-    returned: u64,
-    revision: Revision,
-}
-
-fn count_results(
-    history: &History,
-    stale_leader_periods: &[StaleLeaderPeriod],
-    counts: &mut CoverageCounts,
-) {
-    let compactions: Vec<CompactionCall> =
-        history.calls().iter().filter_map(CompactionCall::of).collect();
-    for call in history.calls() {
-        if let Operation::Txn { txn, .. } = &call.op {
-            count_transaction_paths(txn, call, counts);
-        }
-        if !call.op.is_read() && !matches!(call.op, Operation::Compact { .. }) {
-            count_write_paths(call, counts);
-        } else if call.op.is_read() {
-            count_read_paths(call, stale_leader_periods, &compactions, counts);
-        }
-    }
-}
-
-fn count_transaction_paths(txn: &TxnCommand, call: &RecordedCall, counts: &mut CoverageCounts) {
-    let guarded = |compare: &CompareCondition| {
-        matches!(compare.target, CompareTarget::ModRevision(_))
-            && compare.operator == CompareOperator::Equal
-    };
-    match call.response() {
-        Some(CallResponse::Txn { succeeded, responses, .. }) => {
-            if !succeeded && !call.op.is_read() && txn.compares.iter().any(guarded) {
-                counts.hit(RarePath::CompareAndSetFailed);
-            }
-            let is_else = |response: &CallResponse| {
-                matches!(response, CallResponse::Txn { succeeded: false, .. })
-            };
-            if responses.iter().any(is_else) {
-                counts.hit(RarePath::NestedElse);
-            }
-        }
-        Some(CallResponse::Failed {
-            error: CallError::KeyNotFound | CallError::Compacted(_) | CallError::FutureRevision(_),
-            ..
-        }) => counts.hit(RarePath::TxnRefused),
-        _ => {}
-    }
-}
-
-fn count_write_paths(call: &RecordedCall, counts: &mut CoverageCounts) {
-    match call.response() {
-        None | Some(CallResponse::Failed { outcome: WriteOutcome::Unknown, .. }) => {
-            counts.hit(RarePath::WriteUnknown);
-        }
-        Some(CallResponse::Failed { outcome: WriteOutcome::NotApplied, .. }) => {
-            counts.hit(RarePath::WriteNotApplied);
-        }
-        Some(_) => {}
-    }
-}
-
-fn count_read_paths(
-    call: &RecordedCall,
-    stale_leader_periods: &[StaleLeaderPeriod],
-    compactions: &[CompactionCall],
-    counts: &mut CoverageCounts,
-) {
-    let returned = call.end.as_ref().map_or(u64::MAX, |end| end.returned);
-    if let Some(at) = call.op.requested(call.response()).into_iter().min()
-        && compactions
-            .iter()
-            .any(|it| it.revision > at && it.invoked < returned && it.returned > call.invoked)
-    {
-        counts.hit(RarePath::ReadDuringCompaction);
-    }
-    let refused = match call.response() {
-        Some(CallResponse::Failed {
-            error: CallError::Compacted(_) | CallError::FutureRevision(_),
-            ..
-        }) => false,
-        Some(CallResponse::Failed { .. }) => true,
-        _ => false,
-    };
-    let began = call.invoked_at.nanos();
-    let is_stale_leader = |period: &StaleLeaderPeriod| {
-        period.member == call.member && (period.from..period.to).contains(&began)
-    };
-    if refused && !call.op.is_serializable() && stale_leader_periods.iter().any(is_stale_leader) {
-        counts.hit(RarePath::StaleLeaderRead);
-    }
-}
-
-impl CompactionCall {
-    fn of(call: &RecordedCall) -> Option<Self> {
-        let Operation::Compact { revision } = call.op else { return None };
-        let end = call.end.as_ref()?;
-        matches!(end.response, CallResponse::Compacted { .. }).then_some(Self {
-            invoked: call.invoked,
-            returned: end.returned,
-            revision,
-        })
     }
 }

@@ -4,7 +4,6 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::rng::Seed;
-use quorate::Error;
 
 /// The maximum number of events that are printed.
 const MAX_PRINTED_EVENTS: usize = 60;
@@ -33,16 +32,16 @@ pub struct Failure {
 
 impl Failure {
     /// Creates the failure of a simulation that could not start.
-    pub(super) fn before(seed: Seed, error: &Error) -> Self {
+    #[cfg(feature = "selftest")]
+    pub(super) fn before(seed: Seed, error: &quorate::Error) -> Self {
         Self { message: error.to_string(), ..Self::unknown(seed) }
     }
 
     pub(super) fn unknown(seed: Seed) -> Self {
-        let message = "the simulation ended for an unknown reason".to_owned();
         Self {
             seed,
             at: Duration::ZERO,
-            message,
+            message: "the simulation ended for an unknown reason".to_owned(),
             events: Vec::new(),
             replay: None,
             history: String::new(),

@@ -260,6 +260,7 @@ impl Faults {
         self
     }
 
+    #[cfg(feature = "selftest")]
     pub(crate) fn without(mut self, fault: Fault) -> Self {
         self.schedules.remove(&fault);
         self
@@ -274,17 +275,24 @@ impl Faults {
     }
 
     /// Returns the random time until the next fault of this kind.
-    pub(crate) fn next(&self, fault: Fault, rng: &mut SimRng) -> Option<Duration> {
+    pub(crate) fn draw_interval(&self, fault: Fault, rng: &mut SimRng) -> Option<Duration> {
         let schedule = self.schedules.get(&fault)?;
         Some(rng.duration(Duration::ZERO, schedule.every.saturating_mul(2)))
     }
 
+    /// Returns the random duration of a fault of this kind.
     pub(crate) fn draw_duration(&self, fault: Fault, rng: &mut SimRng) -> Duration {
-        let duration = self
-            .schedules
-            .get(&fault)
-            .map_or(Duration::ZERO..Duration::ZERO, |schedule| schedule.duration.clone());
-        rng.duration(duration.start, duration.end)
+        let range = match self.schedules.get(&fault) {
+            Some(schedule) => schedule.duration.clone(),
+            None => Duration::ZERO..Duration::ZERO,
+        };
+        rng.duration(range.start, range.end)
+    }
+
+    /// Returns a random drift of a clock in parts per million, which is negative for a slow clock.
+    pub(crate) fn draw_clock_rate(&self, rng: &mut SimRng) -> i64 {
+        let drawn = rng.below(2 * u64::from(self.clock_rate) + 1);
+        i64::try_from(drawn).unwrap_or_default() - i64::from(self.clock_rate)
     }
 }
 
@@ -351,6 +359,7 @@ impl Profile {
     }
 
     /// Returns whether the members change in a run with this seed.
+    #[cfg(feature = "selftest")]
     pub(crate) fn changes_members(self, seed: Seed) -> bool {
         let is_drawn = SimRng::for_component(seed, "changes").chance(500_000);
         self == Self::Members || (self == Self::Swarm && is_drawn)
@@ -373,6 +382,7 @@ impl Profile {
         if network {
             faults = with_envelope_faults(faults, &mut rng);
         }
+
         let groups: [(bool, &[Fault]); 5] = [
             (network, &[Fault::Partition, Fault::OneWay, Fault::SlowLink, Fault::FalseCrash]),
             (crash, &[Fault::Crash, Fault::PowerLoss, Fault::Blackout]),
@@ -390,13 +400,16 @@ impl Profile {
             (clock, &[Fault::Pause, Fault::ClockJump]),
             (self == Self::BitRot, &[Fault::BitRotAnywhere, Fault::Crash, Fault::PowerLoss]),
         ];
-        for fault in groups.iter().filter(|(on, _)| *on).flat_map(|(_, kinds)| *kinds) {
+        for fault in
+            groups.iter().filter(|(is_enabled, _)| *is_enabled).flat_map(|(_, kinds)| *kinds)
+        {
             if !selects_at_random || rng.chance(600_000) {
                 let every = rng.duration(Duration::from_millis(500), Duration::from_secs(8));
                 let longest = rng.duration(Duration::from_millis(50), Duration::from_secs(3));
                 faults = faults.with(*fault, every, Duration::from_millis(1)..longest);
             }
         }
+
         if clock {
             let rate = u32::try_from(rng.below(200_000)).unwrap_or_default();
             faults = faults.clock_rate(rate);
@@ -409,15 +422,15 @@ impl Profile {
 fn with_envelope_faults(faults: Faults, rng: &mut SimRng) -> Faults {
     let mut rate = |max: u64| u32::try_from(rng.below(max)).unwrap_or_default();
     let loss = rate(100_000);
-    let twice = rate(50_000);
-    let late = rate(50_000);
+    let duplicates = rate(50_000);
+    let stragglers = rate(50_000);
     let slowest = rng.duration(Duration::from_micros(200), Duration::from_millis(20));
     let max_straggler_delay = rng.duration(Duration::from_millis(1), Duration::from_secs(2));
     faults
         .delay(Duration::from_micros(50)..slowest)
         .loss(loss)
-        .duplicates(twice)
-        .stragglers(late, max_straggler_delay)
+        .duplicates(duplicates)
+        .stragglers(stragglers, max_straggler_delay)
 }
 
 impl fmt::Display for Profile {

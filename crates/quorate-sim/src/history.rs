@@ -39,7 +39,7 @@ pub struct History {
 #[derive(Clone, Debug)]
 pub struct RecordedCall {
     pub client: u32,
-    /// The member that received the call, or the client process that did.
+    /// The member or the client process that received the call.
     pub member: NodeId,
     pub op: Operation,
     /// The state of the cluster when the call began.
@@ -60,8 +60,10 @@ pub(crate) struct StateVersion {
 
 impl StateVersion {
     pub(crate) fn max(self, other: Self) -> Self {
-        let revision = self.revision.max(other.revision);
-        Self { revision, compacted: self.compacted.max(other.compacted) }
+        Self {
+            revision: self.revision.max(other.revision),
+            compacted: self.compacted.max(other.compacted),
+        }
     }
 }
 
@@ -192,10 +194,16 @@ impl History {
         op: Operation,
     ) -> usize {
         self.events += 1;
-        let invoked = self.events;
-        let invoked_at = now;
-        self.calls.push(RecordedCall { client, member, op, start, invoked, invoked_at, end: None });
-        self.calls.len().saturating_sub(1)
+        self.calls.push(RecordedCall {
+            client,
+            member,
+            op,
+            start,
+            invoked: self.events,
+            invoked_at: now,
+            end: None,
+        });
+        self.calls.len() - 1
     }
 
     /// Records the response to a call, and returns the call.
@@ -337,13 +345,15 @@ impl CallResponse {
     /// Converts the response to a transaction. `revision` is 0 for a nested transaction.
     pub fn of_txn(txn: &TxnCommandResponse, revision: Revision) -> Self {
         let responses = txn.responses.iter().map(|response| match response {
-            // No recorded call changes a job, so this matches no response of the model.
+            // No recorded call changes a job. The model never responds with `Compacted` inside a
+            // transaction, so the checkers reject this response.
             OpCommandResponse::Job(outcome) => Self::Compacted { revision: outcome.revision },
             OpCommandResponse::Range { revision, page } => Self::of_page(page, *revision),
             OpCommandResponse::Deferred { revision, range } => {
                 let mut scan = RangeScan::default();
                 loop {
-                    match range.step(&mut scan, &mut { usize::MAX }) {
+                    let mut budget = usize::MAX;
+                    match range.step(&mut scan, &mut budget) {
                         Ok(Some(page)) => return Self::of_page(&page, *revision),
                         Ok(None) => {}
                         Err(error) => return (&error).into(),

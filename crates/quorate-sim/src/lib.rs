@@ -66,15 +66,15 @@
 //!   report violations with [`Cluster::fail`]. A task that panics is a failure too.
 //! - **A simulated disk loses only data that a real disk may lose**: see [`MemoryDisk`].
 //!
-//! The items on this page are the whole public API. The hidden modules serve the tests of quorate
-//! itself, and semantic versioning does not cover them.
+//! The items on this page are the whole public API. The hidden items and the feature
+//! `selftest` serve the tests of quorate itself, and semantic versioning does not cover them.
 //!
 //! # Layers
 //!
 //! Each module uses only the modules listed below it.
 //!
 //! ```text
-//!   the tests of quorate
+//!   the tests of quorate (only with the feature `selftest`)
 //!     scenarios, script   hand-written tests, and the runner of the golden scripts
 //!     selftest            random clients and changes of the members
 //!     control             runs a cluster step by step, for scripts and fuzz targets
@@ -84,7 +84,7 @@
 //!   the simulation
 //!     transport           the threads of clients, and what carries their links
 //!     simulation          runs the world and the tasks in turn
-//!     world               the machines and the queue of events; injects faults
+//!     world               the machines, the clients and the queue of events; injects faults
 //!   the observers
 //!     check               the checkers and the reference model
 //!     coverage            counts faults and rare code paths
@@ -119,10 +119,12 @@ mod checker;
 mod client;
 mod clock;
 mod cluster;
+#[cfg(feature = "selftest")]
 mod control;
 mod coverage;
 mod failure;
 mod faults;
+#[cfg(feature = "selftest")]
 #[doc(hidden)]
 #[allow(
     missing_docs,
@@ -140,6 +142,7 @@ mod node;
 mod scenarios;
 #[cfg(test)]
 mod script;
+#[cfg(feature = "selftest")]
 #[doc(hidden)]
 pub mod selftest;
 mod simulation;
@@ -155,6 +158,7 @@ pub use quorate::internals::rng;
 pub use clock::{Clock, Sleep};
 pub use cluster::Cluster;
 pub use cluster::builder::Builder;
+#[cfg(feature = "selftest")]
 #[doc(hidden)]
 pub use control::ControlledCluster;
 #[doc(inline)]

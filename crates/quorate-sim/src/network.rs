@@ -49,14 +49,14 @@ impl Delivery {
     }
 }
 
-/// All links and their faults. Members are identified by their index.
+/// All links and their faults. Members are identified by their positions.
 #[derive(Debug)]
 pub(super) struct Network {
     members: usize,
     links: Vec<Link>,
-    /// The bytes per second of the processes that have a limit, by position.
+    /// The maximum bytes per second of each member or client that has a limit, by position.
     bandwidths: BTreeMap<usize, NonZeroU32>,
-    /// When the bytes from one process to another have passed that limit, in nanoseconds.
+    /// For each sender and receiver with a limit, the time at which all bytes so far have left.
     busy_until: BTreeMap<(usize, usize), u64>,
     delay: Range<Duration>,
     loss: u32,
@@ -64,6 +64,17 @@ pub(super) struct Network {
     stragglers: u32,
     max_straggler_delay: Duration,
     rng: SimRng,
+    /// The number of calls of [`heal`](Self::heal).
+    ///
+    /// When a fault that cut links ends, it restores them only if this count has not changed since
+    /// the cut.
+    heal_count: u64,
+    /// The envelopes that wait on held links, oldest first.
+    pub(super) held: Vec<HeldEnvelope>,
+    /// Whether hellos and progress reports wait on held links like other envelopes.
+    ///
+    /// If so, probes and answers on held links are lost. Otherwise, all of these bypass the hold.
+    pub(super) holds_hellos: bool,
 }
 
 impl Network {
@@ -79,6 +90,9 @@ impl Network {
             stragglers: 0,
             max_straggler_delay: Duration::ZERO,
             rng,
+            heal_count: 0,
+            held: Vec::new(),
+            holds_hellos: true,
         };
         network.set_faults(faults);
         network
@@ -93,6 +107,7 @@ impl Network {
         self.max_straggler_delay = faults.max_straggler_delay;
     }
 
+    /// Decides at random what happens to the next message from one member to another.
     pub(super) fn draw_delivery(&mut self, from: usize, to: usize) -> Delivery {
         let link = self.links.get(from * self.members + to).copied().unwrap_or_default();
         if link.cuts > 0 || self.rng.chance(self.loss) {
@@ -113,7 +128,7 @@ impl Network {
     }
 
     /// Returns when the last of `bytes` leaves, if they are sent at the time `now`.
-    pub(super) fn departure(&mut self, (from, to): (usize, usize), bytes: usize, now: u64) -> u64 {
+    pub(super) fn departure(&mut self, from: usize, to: usize, bytes: usize, now: u64) -> u64 {
         let Some(rate) = [from, to].iter().filter_map(|end| self.bandwidths.get(end)).min() else {
             return now;
         };
@@ -122,7 +137,8 @@ impl Network {
         *until
     }
 
-    /// Returns the delay of bytes on the connection of a client. Lost bytes are sent again.
+    /// Returns the delay of bytes on the connection of a client. Lost bytes only arrive late,
+    /// because the connection sends them again.
     pub(super) fn draw_stream_delay(&mut self) -> Duration {
         let slow = if self.rng.chance(self.loss) { self.delay.end * 3 } else { Duration::ZERO };
         self.draw_delay(Link { slow, ..Link::default() })
@@ -165,6 +181,7 @@ impl Network {
     }
 
     /// Sets whether new envelopes from one member to another wait until a test delivers them.
+    #[cfg(feature = "selftest")]
     pub(super) fn hold(&mut self, from: usize, to: usize, held: bool) {
         if let Some(link) = self.link(from, to) {
             link.held = held;
@@ -173,10 +190,15 @@ impl Network {
 
     /// Removes all cuts, additional delays and limits. Held links stay held.
     pub(super) fn heal(&mut self) {
+        self.heal_count += 1;
         self.bandwidths.clear();
         for link in &mut self.links {
             *link = Link { held: link.held, ..Link::default() };
         }
+    }
+
+    pub(super) fn heal_count(&self) -> u64 {
+        self.heal_count
     }
 }
 

@@ -5,17 +5,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::backend::SimBackend;
 use crate::disk::MemoryDisk;
 use crate::local_clock::LocalClock;
-use bytes::Bytes;
 use quorate::client::ClientServer;
 use quorate::internals::{
-    Core, DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, MemberPlan, Output, Settings,
-    SnapshotWorker, stuck_worker_error,
+    Core, DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, MemberPlan, OldFiles, Output,
+    Settings, SnapshotWorker, stuck_worker_error,
 };
 use quorate::members::MemberState;
-use quorate::{Config, Format, Index, Lane, NodeId, Result};
+use quorate::{Config, Error, Format, Index, Lane, NodeId, Result};
 
 /// The address that resolves to all machines in use, like a headless service in Kubernetes.
 pub(super) const SEED_NAME: &str = "cluster";
@@ -57,15 +58,15 @@ pub(super) struct SimNode {
     pub(super) paused_until: u64,
     /// The time at which the stall of the disk ends.
     pub(super) stalled_until: u64,
-    /// The additional time that each log write and snapshot job takes.
-    pub(super) slow: Duration,
+    /// The additional time that each log write, snapshot job and read of values takes.
+    pub(super) disk_delay: Duration,
     /// Whether the disk was damaged deliberately. The member may then heal, or refuse to open.
     pub(super) is_damaged: bool,
     /// Whether disk errors were injected. The member may then halt, or fail to open several times.
     pub(super) has_io_faults: bool,
     /// Whether a disk of this machine was ever damaged, failed a read, or had its files set aside.
     pub(super) may_fail_reads: bool,
-    /// Why the installed release has last refused its directory or halted because of a format.
+    /// The latest error with which the installed release has stopped because of a format.
     pub(super) format_error: Option<String>,
 }
 
@@ -84,8 +85,8 @@ pub(super) enum ProcessState {
 
 /// The running process of a member.
 pub(super) struct RunningProcess {
-    pub(super) api: Arc<SimBackend>,
-    /// Serves the clients, after the first one has connected.
+    pub(super) backend: Arc<SimBackend>,
+    /// The server for clients. It is created when the first client connects.
     pub(super) server: Option<ClientServer>,
     pub(super) driver: Driver,
     pub(super) log: LogStorage,
@@ -96,7 +97,7 @@ pub(super) struct RunningProcess {
     /// The batch that the disk is writing.
     pub(super) writing: Option<Vec<LogWrite>>,
     /// The time at which the disk received the batch in `writing`.
-    pub(super) since: u64,
+    pub(super) writing_since: u64,
     /// Whether the replica was informed that the disk takes too long.
     pub(super) is_write_overdue: bool,
     /// Whether the replica was informed that the disk is full.
@@ -118,17 +119,30 @@ pub(super) struct RunningProcess {
 #[derive(Default)]
 pub(super) struct OutputQueues {
     pub(super) writes: Vec<LogWrite>,
+    /// The index up to which the log may release its entries.
     pub(super) release: Option<Index>,
     pub(super) jobs: VecDeque<Output>,
-    /// The reads of values, which end in any order, and the number of those without an event.
+    /// The reads of values, which end in any order.
     pub(super) value_reads: Vec<Output>,
+    /// The number of reads in `value_reads` whose end is not scheduled yet.
     pub(super) new_value_reads: usize,
-    /// Each envelope, with the address of its receiver.
-    pub(super) sends: Vec<(Arc<str>, Lane, Bytes)>,
-    /// Each probe and each answer to a probe, with the address of its receiver.
-    pub(super) searches: Vec<(String, Bytes)>,
+    pub(super) sends: Vec<OutgoingEnvelope>,
+    pub(super) searches: Vec<OutgoingSearch>,
     /// The addresses of the other members, as a transport knows them.
     pub(super) peers: BTreeMap<NodeId, Arc<str>>,
+}
+
+/// An envelope, with the address of its receiver.
+pub(super) struct OutgoingEnvelope {
+    pub(super) address: Arc<str>,
+    pub(super) lane: Lane,
+    pub(super) envelope: Bytes,
+}
+
+/// A probe or an answer to a probe, with the address of its receiver.
+pub(super) struct OutgoingSearch {
+    pub(super) address: String,
+    pub(super) message: Bytes,
 }
 
 impl SimNode {
@@ -152,7 +166,7 @@ impl SimNode {
             alarm: None,
             paused_until: 0,
             stalled_until: 0,
-            slow: Duration::ZERO,
+            disk_delay: Duration::ZERO,
             is_damaged: false,
             has_io_faults: false,
             may_fail_reads: false,
@@ -166,6 +180,22 @@ impl SimNode {
         self.config = config.vfs(Arc::new(self.disk.clone()));
     }
 
+    /// Notes that reads may fail from now on, if the job that is about to run sets the files aside.
+    ///
+    /// The state of the former member then stays in memory, but has lost its history files.
+    pub(super) fn prepare_for_job(&mut self) {
+        let old_files = self.running_plan().map(|plan| &plan.old_files);
+        if matches!(old_files, Some(OldFiles::SetAside { .. })) {
+            self.may_fail_reads = true;
+        }
+    }
+
+    /// Returns whether an injected fault explains the error: an I/O error on a disk that was made
+    /// to fail, or a report of corruption on a disk that was damaged.
+    pub(super) fn is_explained_by_fault(&self, error: &Error) -> bool {
+        (self.has_io_faults && error.is_io()) || (self.is_damaged && error.is_corrupt())
+    }
+
     pub(super) fn has_address(&self, address: &str) -> bool {
         self.addresses.iter().any(|own| own == address)
     }
@@ -173,6 +203,10 @@ impl SimNode {
     /// Returns whether the address `seed` resolves to this machine, even if its process is down.
     pub(super) fn is_behind_seed(&self, seed: &str) -> bool {
         !self.is_retired() && (seed == SEED_NAME || self.has_address(seed))
+    }
+
+    pub(super) fn is_down(&self) -> bool {
+        matches!(self.state, ProcessState::Down)
     }
 
     pub(super) fn is_retired(&self) -> bool {
@@ -213,10 +247,8 @@ impl SimNode {
     /// Returns the time at which the current log write exceeds `slow_disk_timeout`.
     pub(super) fn overdue_at(&self) -> Option<u64> {
         let running = self.running().filter(|running| running.writing.is_some())?;
-        Some(
-            self.clock
-                .simulation_time_at(self.clock.at(running.since).after(running.slow_disk_timeout)),
-        )
+        let deadline = self.clock.at(running.writing_since).after(running.slow_disk_timeout);
+        Some(self.clock.simulation_time_at(deadline))
     }
 
     /// Returns the plan of the new member, if the running job is creating a member.
@@ -231,7 +263,9 @@ impl SimNode {
     pub(super) fn files(&self, extension: &str) -> Vec<PathBuf> {
         let dir = self.settings.data_dir.join("snap");
         let mut paths = self.disk.paths();
-        paths.retain(|it| it.parent() == Some(&dir) && it.extension() == Some(extension.as_ref()));
+        paths.retain(|path| {
+            path.parent() == Some(&dir) && path.extension() == Some(extension.as_ref())
+        });
         paths
     }
 
@@ -254,9 +288,17 @@ impl OutputQueues {
     pub(super) fn execute(&mut self, output: Output) -> Result<()> {
         match output {
             Output::Send { to, lane, envelope } => {
-                self.sends.extend(self.peers.get(&to).map(|at| (Arc::clone(at), lane, envelope)));
+                if let Some(address) = self.peers.get(&to) {
+                    self.sends.push(OutgoingEnvelope {
+                        address: Arc::clone(address),
+                        lane,
+                        envelope,
+                    });
+                }
             }
-            Output::SendTo { address, message } => self.searches.push((address, message)),
+            Output::SendTo { address, message } => {
+                self.searches.push(OutgoingSearch { address, message });
+            }
             Output::Members(peers) => {
                 self.peers = peers.into_iter().map(|peer| (peer.id, peer.address.into())).collect();
             }

@@ -116,6 +116,7 @@ fn a_waiter_acquires_a_lock_whose_release_was_compacted() {
         polled
     };
     assert!((0..5).all(|_| poll_once().is_pending()), "the request did not wait for the lock");
+
     let mut watcher =
         store.watch(KeyRange::prefix(b"\xffquorate/lock/l/".to_vec())).start().unwrap();
     assert!(scenario.wait(guard.release()).unwrap());
@@ -123,6 +124,7 @@ fn a_waiter_acquires_a_lock_whose_release_was_compacted() {
     scenario.wait(store.compact(now).physical()).unwrap();
     let end = scenario.wait(async move { watcher.next().await });
     assert!(matches!(end, Some(Err(WatchEnd::Compacted(_)))), "the release is readable: {end:?}");
+
     let acquired = (0..5).find_map(|_| match poll_once() {
         Poll::Ready(acquired) => Some(acquired),
         Poll::Pending => None,
@@ -141,9 +143,11 @@ fn a_failed_resignation_can_be_retried() {
         scenario.wait(scenario.store(one).election("e").campaign(&own_session, "one")).unwrap();
     let elected =
         scenario.start(scenario.store(other).election("e").campaign(&other_session, "other"));
+
     scenario.cluster.isolate(one).unwrap();
     let failed = scenario.wait(lead.resign().timeout(Duration::from_millis(500)));
     assert!(failed.is_err() && elected.lock().is_none());
+
     scenario.cluster.heal();
     scenario.run(Duration::from_secs(1));
     assert!(scenario.wait(lead.resign()).is_ok() && lead.is_lost());
@@ -167,6 +171,7 @@ fn a_thousand_waiters_acquire_in_order() {
             assert!(guard.release().await.unwrap());
         });
     }
+
     let done = scenario.cluster.run_until(Duration::from_secs(60), |cluster| cluster.tasks() == 0);
     assert!(done.unwrap(), "only {} waiters acquired the lock", order.lock().len());
     assert!(order.lock().is_sorted_by(|one, next| one < next) && order.lock().len() == 1_000);
@@ -205,11 +210,13 @@ fn sessions_outlive_a_long_deletion() {
         let txn = scenario.store(&one).txn().then(puts.collect::<Vec<_>>());
         scenario.wait(txn.timeout(Duration::from_secs(60))).unwrap();
     }
+
     let begun = scenario.cluster.clock().now();
     let delete = scenario.store(&one).delete(KeyRange::prefix("a/"));
     let deleted = scenario.start(delete.timeout(Duration::from_secs(60)));
     let put = scenario.store(&other).put("b", "1").timeout(Duration::from_secs(60));
     let written = scenario.start(put);
+
     while deleted.lock().is_none() {
         let polled = scenario.cluster.clock().now();
         let read = scenario.wait(scenario.store(&other).range(KeyRange::prefix("a/"))).unwrap();
@@ -219,6 +226,7 @@ fn sessions_outlive_a_long_deletion() {
         assert_eq!(scenario.cluster.leader().as_ref(), Some(&scenario.leader));
         assert!(written.lock().is_none() || deleted.lock().is_some(), "a write did not wait");
     }
+
     let took = scenario.cluster.clock().now() - begun;
     assert!(took > SHORTEST * 3, "{took:?}");
     assert!(sessions.iter().all(|session| !session.is_lost()) && !guard.is_lost());
@@ -299,14 +307,17 @@ fn a_cluster_starts_from_a_backup_despite_faults() {
             cluster.spawn(async move {
                 while !inside.state("a").is_ok_and(|state| state == MemberState::Active) {
                     if let Ok(call) = inside.found("a") {
-                        drop(call.await);
+                        let _ = call.await;
                     }
                     inside.clock().sleep(Duration::from_secs(1)).await;
                 }
             });
+
             cluster.run_for(Duration::from_secs(20)).unwrap();
             cluster.end_faults();
-            assert!(cluster.run_until(Duration::from_secs(60), |it| it.tasks() == 0).unwrap());
+            assert!(
+                cluster.run_until(Duration::from_secs(60), |cluster| cluster.tasks() == 0).unwrap()
+            );
             cluster.settle().unwrap();
             cluster.store("b").unwrap().put("after", "1").wait().unwrap();
             cluster.settle().unwrap();

@@ -36,7 +36,7 @@ use crate::faults::Faults;
 use crate::node::SimNode;
 use crate::rng::Seed;
 use crate::world::World;
-use quorate::internals::{MAX_CHANGES, RaftRole};
+use quorate::internals::{Core, MAX_CHANGES, RaftRole};
 use quorate::{Config, Session};
 
 /// Half a heartbeat interval.
@@ -73,12 +73,18 @@ impl ScriptArgs<'_> {
     }
 }
 
+/// A session that a script has opened and not ended.
+struct OpenSession {
+    /// The number of the call that opened the session, by which the script refers to it.
+    number: u64,
+    session: Session,
+}
+
 /// The state of a script.
 #[derive(Default)]
 pub(crate) struct ClusterScript {
     cluster: Option<Cluster>,
-    /// The open sessions, with the numbers of the calls that opened them.
-    sessions: Arc<Mutex<Vec<(u64, Session)>>>,
+    sessions: Arc<Mutex<Vec<OpenSession>>>,
     watchers: watch::ScriptWatchers,
     /// The number of calls so far.
     calls: u64,
@@ -117,7 +123,7 @@ impl ClusterScript {
     /// Returns the positions of these members, or of all members if there are no names.
     fn members(&self, names: &[String]) -> ScriptResult<Vec<usize>> {
         if names.is_empty() {
-            return Ok((0..self.world()?.lock().nodes.len()).collect());
+            return Ok((0..self.world()?.lock().machines.len()).collect());
         }
         names.iter().map(|name| self.member(name)).collect()
     }
@@ -148,45 +154,53 @@ impl ClusterScript {
     fn create_cluster(&mut self, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let members = args.key("n")?.unwrap_or(3);
         let seed = args.key("seed")?.unwrap_or(1);
-        let count = args.key("snapshot_count")?.unwrap_or(1_000_000);
-        let message = args.key("max_message_bytes")?.unwrap_or(1 << 20);
-        let revisions = args.key("retain_revisions")?;
-        let bytes = args.key("retain_bytes")?;
-        let time = args.key("retain_secs")?.map(Duration::from_secs);
-        let quota = args.key("quota_bytes")?;
-        let pinned = args.key("max_pinned")?;
-        let pinned = pinned.unwrap_or(1_000_000);
-        let memory = args.key("value_memory_bytes")?;
-        let scrub = args.key("scrub_ms")?.map(Duration::from_millis);
+        let snapshot_count = args.key("snapshot_count")?.unwrap_or(1_000_000);
+        let max_message_bytes = args.key("max_message_bytes")?.unwrap_or(1 << 20);
+        let retain_revisions = args.key("retain_revisions")?;
+        let retain_bytes = args.key("retain_bytes")?;
+        let retain_time = args.key("retain_secs")?.map(Duration::from_secs);
+        let quota_bytes = args.key("quota_bytes")?;
+        let max_pinned = args.key("max_pinned")?.unwrap_or(1_000_000);
+        let value_memory_bytes = args.key("value_memory_bytes")?;
+        let scrub_interval = args.key("scrub_ms")?.map(Duration::from_millis);
+        let configure = move |config: Config| {
+            let mut config = config
+                .snapshot_count(snapshot_count)
+                .snapshot_catchup_entries(0)
+                .max_snapshots(3)
+                .max_message_bytes(max_message_bytes)
+                .max_request_bytes((max_message_bytes - 4096).min(960 << 10))
+                .segment_bytes(1 << 16)
+                .max_pinned_revisions(max_pinned)
+                // The messages of state checks would hide the messages that a script is about.
+                .state_check_interval(Duration::ZERO);
+            config = set_if_given(config, retain_revisions, Config::retain_revisions);
+            config = set_if_given(config, retain_time, Config::retain_time);
+            config = set_if_given(config, retain_bytes, Config::retain_bytes);
+            config = set_if_given(config, quota_bytes, Config::quota_bytes);
+            config = set_if_given(config, value_memory_bytes, Config::value_memory_bytes);
+            set_if_given(config, scrub_interval, Config::scrub_interval)
+        };
         let cluster = Builder::new(Seed::new(seed))
             .members(members)
             .faults(Faults::none().delay(Duration::ZERO..Duration::ZERO))
             .max_changes(args.key("max_changes")?.unwrap_or(MAX_CHANGES))
-            .config(move |config| {
-                let config = config.snapshot_count(count).snapshot_catchup_entries(0);
-                let config = config.max_snapshots(3).max_message_bytes(message);
-                // The messages of state checks would hide those that a script is about.
-                let config = config.state_check_interval(Duration::ZERO);
-                let config = revisions.into_iter().fold(config, Config::retain_revisions);
-                let config = time.into_iter().fold(config, Config::retain_time);
-                let config = bytes.into_iter().fold(config, Config::retain_bytes);
-                let config = quota.into_iter().fold(config, Config::quota_bytes);
-                let config = memory.into_iter().fold(config, Config::value_memory_bytes);
-                let config = scrub.into_iter().fold(config, Config::scrub_interval);
-                let config = config.max_request_bytes((message - 4096).min(960 << 10));
-                config.segment_bytes(1 << 16).max_pinned_revisions(pinned)
-            })
+            .config(configure)
             .build()?;
+
         let mut world = cluster.shared.world.lock();
-        world.is_manual = true;
-        world.holds_hellos = false;
+        world.cx.is_manual = true;
+        world.network.holds_hellos = false;
         // Run each member once, so that the members admit each other before the first command.
-        (0..members).for_each(|member| world.schedule_iteration(member));
+        for member in 0..members {
+            world.schedule_iteration(member);
+        }
         drop(world);
+
         self.printed = vec![output::PrintedState::default(); cluster.names().len()];
         self.processed_events = 0;
         self.sessions = Arc::default();
-        self.watchers = watch::ScriptWatchers::new(&cluster, pinned);
+        self.watchers = watch::ScriptWatchers::new(&cluster, max_pinned);
         self.cluster = Some(cluster);
         self.run_until_idle()
     }
@@ -214,8 +228,8 @@ impl ClusterScript {
         for _ in 0..MAX_STEPS {
             self.run_until_idle()?;
             let mut world = self.world()?.lock();
-            let next = world.next_at().filter(|at| Duration::from_nanos(*at) <= end);
-            world.advance_to(next.unwrap_or(u64::try_from(end.as_nanos())?));
+            let next = world.cx.queue.next_at().filter(|at| Duration::from_nanos(*at) <= end);
+            world.cx.advance_to(next.unwrap_or(u64::try_from(end.as_nanos())?));
             if next.is_none() {
                 return Ok(());
             }
@@ -276,8 +290,8 @@ impl ClusterScript {
 
     fn role(&self, member: usize) -> ScriptResult<Option<RaftRole>> {
         let world = self.world()?.lock();
-        let core = world.nodes.get(member).and_then(SimNode::core);
-        Ok(core.map(|core| core.status().role))
+        let core = world.machines.get(member).and_then(SimNode::core);
+        Ok(core.map(Core::role))
     }
 
     /// Tries to make `member` the leader, and returns whether it was elected.
@@ -289,25 +303,35 @@ impl ClusterScript {
             let is_follower = self.role(other)? == Some(RaftRole::Follower);
             let ticks = {
                 let world = self.world()?.lock();
-                let core = world.nodes.get(other).and_then(SimNode::core);
+                let core = world.machines.get(other).and_then(SimNode::core);
                 core.filter(|_| is_follower).map_or(0, |core| core.inspector().ticks_until_vote())
             };
             for _ in 0..ticks {
                 self.tick(other)?;
             }
         }
+
         for _ in 0..2 * CAMPAIGN_TICKS {
             if self.role(member)? == Some(RaftRole::Leader) {
                 return Ok(true);
             }
             self.tick(member)?;
-            while machines::VOTE_KINDS.into_iter().try_fold(0, |count, kind| {
-                let filter = machines::EnvelopeFilter::of_kind(kind);
-                ScriptResult::Ok(count + self.deliver(&filter, false)?)
-            })? > 0
-            {}
+            self.deliver_votes()?;
         }
         Ok(false)
+    }
+
+    /// Delivers the held vote requests and responses, until they cause no further ones.
+    fn deliver_votes(&mut self) -> ScriptResult {
+        loop {
+            let mut delivered = 0;
+            for kind in machines::VOTE_KINDS {
+                delivered += self.deliver(&machines::EnvelopeFilter::of_kind(kind), false)?;
+            }
+            if delivered == 0 {
+                return Ok(());
+            }
+        }
     }
 
     /// Ends all faults, waits until all members agree, and runs the final checks.
@@ -315,18 +339,20 @@ impl ClusterScript {
         let members = self.members(&[])?;
         self.hold(&members, &members, false)?;
         {
-            let mut world = self.world()?.lock();
-            world.heal();
+            let world = &mut *self.world()?.lock();
+            world.network.heal();
             for member in members {
                 world.resume(member);
-                world.start_if_down(member);
+                world.machines.start_if_down(&mut world.cx, member);
             }
         }
+
         self.prints_time = true;
         let settled = self.run_until_settled();
         self.prints_time = false;
         settled?;
-        self.world()?.lock().check_end();
+
+        self.world()?.lock().checks().check_end();
         if let Some(missing) = self.watchers.first_missing() {
             return Err(missing.into());
         }
@@ -346,17 +372,26 @@ impl ClusterScript {
             }
             self.advance(TICK)?;
         }
+
         let leader = self.cluster()?.leader().unwrap_or_default();
         let status = {
             let world = self.world()?.lock();
-            world.nodes.iter().find_map(SimNode::core).ok_or("all members down")?.status()
+            world.machines.iter().find_map(SimNode::core).ok_or("all members down")?.status()
         };
-        let applied = status.applied;
-        let revision = status.revision;
+        let applied = status.raft.applied;
+        let revision = status.store.revision;
         self.print(format!(
             "{leader} leads, all have applied {applied} entries, revision {revision}"
         ));
         Ok(())
+    }
+}
+
+/// Changes a setting if the script has given a value for it.
+fn set_if_given<T>(config: Config, value: Option<T>, set: fn(Config, T) -> Config) -> Config {
+    match value {
+        Some(value) => set(config, value),
+        None => config,
     }
 }
 

@@ -22,7 +22,8 @@ use quorate::internals::Instant;
 pub(super) struct Simulation {
     pub(super) world: Mutex<World>,
     pub(super) tasks: Tasks,
-    /// The tasks of `transport.rs`. Users do not see them, and they outlive the other tasks.
+    /// The tasks that run clients and carry their links (`transport.rs`). Users do not see these
+    /// tasks, and `Cluster::settle` does not end them.
     pub(super) background: Tasks,
     /// Whether the simulation is running, which means that the caller is a simulated task.
     running: AtomicBool,
@@ -30,8 +31,12 @@ pub(super) struct Simulation {
 
 impl Simulation {
     pub(super) fn new(world: World) -> Self {
-        let (tasks, background, running) = Default::default();
-        Self { world: Mutex::new(world), tasks, background, running }
+        Self {
+            world: Mutex::new(world),
+            tasks: Tasks::default(),
+            background: Tasks::default(),
+            running: AtomicBool::new(false),
+        }
     }
 
     /// Returns whether no task waits to be polled.
@@ -39,6 +44,7 @@ impl Simulation {
         self.tasks.is_idle() && self.background.is_idle()
     }
 
+    /// Polls one task that was woken. Returns false if there is none.
     fn poll_task(&self) -> bool {
         self.tasks.poll_one() || self.background.poll_one()
     }
@@ -48,7 +54,7 @@ impl Simulation {
     /// Returns false if nothing is left to run, the simulation has failed, or the caller is a task.
     pub(super) fn step(&self) -> bool {
         self.run_unless_nested(|| {
-            if self.world.lock().has_failed() {
+            if self.world.lock().cx.has_failed() {
                 return false;
             }
             self.poll_task() || self.world.lock().step()
@@ -63,11 +69,11 @@ impl Simulation {
                 while self.poll_task() {}
                 let mut world = self.world.lock();
                 loop {
-                    if world.has_failed() {
+                    if world.cx.has_failed() {
                         return false;
                     }
-                    if world.next_at().is_none_or(|at| at > end) {
-                        world.advance_to(end);
+                    if world.cx.queue.next_at().is_none_or(|at| at > end) {
+                        world.cx.advance_to(end);
                         return true;
                     }
                     world.step();
@@ -87,7 +93,7 @@ impl Simulation {
         let result = catch_unwind(AssertUnwindSafe(run));
         self.running.store(false, Ordering::Relaxed);
         result.unwrap_or_else(|panic| {
-            self.world.lock().fail(format!("panic: {}", panic_text(&*panic)));
+            self.world.lock().cx.fail(format!("panic: {}", panic_text(&*panic)));
             false
         })
     }
@@ -99,11 +105,15 @@ impl Runtime for Simulation {
     }
 
     fn try_wake(&self, position: usize) -> bool {
-        self.world.try_lock().map(|mut world| world.schedule_iteration(position)).is_some()
+        let Some(mut world) = self.world.try_lock() else { return false };
+        world.schedule_iteration(position);
+        true
     }
 
     fn clients_of(&self, position: usize, leases: &[LeaseId]) -> Option<BTreeMap<LeaseId, String>> {
-        Some(self.world.try_lock()?.nodes[position].core()?.machine().leases().clients_of(leases))
+        let world = self.world.try_lock()?;
+        let core = world.machines[position].core()?;
+        Some(core.machine().leases().clients_of(leases))
     }
 
     fn is_running(&self) -> bool {
@@ -119,12 +129,14 @@ impl Runtime for Simulation {
     }
 
     fn fail(&self, message: String) {
-        self.world.lock().fail(message);
+        self.world.lock().cx.fail(message);
     }
 }
 
 /// Returns the message of a panic.
 pub(super) fn panic_text(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".into())
+    if let Some(text) = panic.downcast_ref::<&str>() {
+        return (*text).to_owned();
+    }
+    panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "no message".into())
 }

@@ -9,7 +9,11 @@ use std::task::{Context, Wake, Waker};
 
 use parking_lot::Mutex;
 
-type SimTask = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// A future, and the waker that puts it into the run queue.
+struct SimTask {
+    future: Pin<Box<dyn Future<Output = ()> + Send>>,
+    waker: Waker,
+}
 
 /// All tasks that have not ended.
 #[derive(Default)]
@@ -21,7 +25,7 @@ pub(super) struct Tasks {
 #[derive(Default)]
 struct TaskSlots {
     /// The tasks by id. A slot is `None` while its task is being polled and after the task ends.
-    tasks: Vec<Option<(SimTask, Waker)>>,
+    tasks: Vec<Option<SimTask>>,
     /// The ids of ended tasks, which new tasks reuse.
     free: Vec<usize>,
 }
@@ -78,7 +82,7 @@ impl Tasks {
         let mut slots = self.slots.lock();
         let task = slots.free.pop().unwrap_or(slots.tasks.len());
         let waker = Waker::from(Arc::new(TaskWaker { task, woken: Arc::clone(&self.woken) }));
-        let entry: (SimTask, Waker) = (Box::pin(future), waker);
+        let entry = SimTask { future: Box::pin(future), waker };
         match slots.tasks.get_mut(task) {
             Some(slot) => *slot = Some(entry),
             None => slots.tasks.push(Some(entry)),
@@ -91,14 +95,14 @@ impl Tasks {
         let Some(position) = self.woken.pop() else { return false };
         // Do not hold the lock while polling: the task may spawn another task.
         let taken = self.slots.lock().tasks.get_mut(position).and_then(Option::take);
-        let Some((mut task, waker)) = taken else { return true };
-        let ended = task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
+        let Some(mut task) = taken else { return true };
+        let ended = task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_ready();
         if ended {
             // Drop the task before locking, because its destructors may call into the simulation.
             drop(task);
             self.slots.lock().free.push(position);
         } else if let Some(slot) = self.slots.lock().tasks.get_mut(position) {
-            *slot = Some((task, waker));
+            *slot = Some(task);
         }
         true
     }

@@ -15,9 +15,10 @@ use quorate::internals::{
 /// The number of recent events that are kept for the report of a failure.
 const MAX_RECENT_EVENTS: usize = 256;
 
-/// An event. Members are identified by their index.
+/// An event. Members are identified by their positions.
 #[derive(Clone, Debug)]
 pub(super) enum TraceEvent {
+    /// An envelope is sent. `arrives` is the time of its arrival, or `None` if it is lost.
     Sent {
         from: usize,
         to: usize,
@@ -95,32 +96,44 @@ pub(super) enum TraceEvent {
 /// The event log of a simulation.
 #[derive(Debug)]
 pub(super) struct Trace {
-    names: Vec<(String, EnvelopeAddress)>,
+    /// The members by position.
+    members: Vec<TracedMember>,
+    /// The most recent events with their times, oldest first.
     last: VecDeque<(u64, TraceEvent)>,
     /// The hash of all events so far. Identical runs have the same hash.
     hash: u64,
+    /// The number of events so far.
     count: u64,
     /// The text of each event, if all events are kept.
     lines: Option<Vec<String>>,
 }
 
+/// What the event log needs in order to name a member, and to decode the envelopes to it.
+#[derive(Debug)]
+struct TracedMember {
+    name: String,
+    address: EnvelopeAddress,
+}
+
 impl Trace {
     pub(super) fn new() -> Self {
         let last = VecDeque::with_capacity(MAX_RECENT_EVENTS);
-        Self { names: Vec::new(), last, hash: FNV_BASIS, count: 0, lines: None }
+        Self { members: Vec::new(), last, hash: FNV_BASIS, count: 0, lines: None }
     }
 
-    /// Adds the name of the next machine.
-    pub(super) fn add_name(&mut self, name: String, address: EnvelopeAddress) {
-        self.names.push((name, address));
+    /// Adds the member at the next position.
+    pub(super) fn add_member(&mut self, name: String, address: EnvelopeAddress) {
+        self.members.push(TracedMember { name, address });
     }
 
     /// Keeps the text of all events from now on.
+    #[cfg(feature = "selftest")]
     pub(super) fn keep_all(&mut self) {
         self.lines.get_or_insert_with(Vec::new);
     }
 
     /// Returns the text of the events since the last call.
+    #[cfg(feature = "selftest")]
     pub(super) fn take_lines(&mut self) -> Vec<String> {
         self.lines.as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -128,16 +141,18 @@ impl Trace {
     /// Sets the address of a member when it has opened. The trace needs the address to decode the
     /// member's envelopes.
     pub(super) fn set_address(&mut self, node: usize, address: EnvelopeAddress) {
-        if let Some((_, known)) = self.names.get_mut(node) {
-            *known = address;
+        if let Some(member) = self.members.get_mut(node) {
+            member.address = address;
         }
     }
 
+    #[cfg(feature = "selftest")]
     pub(super) fn address(&self, node: usize) -> Option<EnvelopeAddress> {
-        self.names.get(node).map(|(_, address)| *address)
+        self.members.get(node).map(|member| member.address)
     }
 
     /// Returns the reason for the member's latest halt, if that is among the recent events.
+    #[cfg(feature = "selftest")]
     pub(super) fn halt_reason(&self, member: usize) -> Option<String> {
         self.last.iter().rev().find_map(|(_, event)| match event {
             TraceEvent::Halted { node, why } if *node == member => Some(why.clone()),
@@ -149,6 +164,7 @@ impl Trace {
         self.hash
     }
 
+    #[cfg(feature = "selftest")]
     pub(super) fn count(&self) -> u64 {
         self.count
     }
@@ -158,8 +174,8 @@ impl Trace {
         self.add_to_hash(at);
         self.hash_event(&event);
         if let Some(lines) = &mut self.lines {
-            lines
-                .push(TraceLine { names: MemberNames(&self.names), at, event: &event }.to_string());
+            let line = TraceLine { names: MemberNames(&self.members), at, event: &event };
+            lines.push(line.to_string());
         }
         if self.last.len() == MAX_RECENT_EVENTS {
             self.last.pop_front();
@@ -169,17 +185,13 @@ impl Trace {
 
     /// Returns the text of all events if they are kept, and otherwise of the last events.
     pub(super) fn kept_lines(&self) -> Vec<String> {
-        self.lines.clone().unwrap_or_else(|| self.tail(usize::MAX))
-    }
-
-    /// Returns the text of the most recent events, up to `count` of them.
-    pub(super) fn tail(&self, count: usize) -> Vec<String> {
-        let skip = self.last.len().saturating_sub(count);
-        let lines = self.last.iter().skip(skip);
-        lines
-            .map(|(at, event)| {
-                TraceLine { names: MemberNames(&self.names), at: *at, event }.to_string()
-            })
+        if let Some(lines) = &self.lines {
+            return lines.clone();
+        }
+        let names = MemberNames(&self.members);
+        self.last
+            .iter()
+            .map(|(at, event)| TraceLine { names, at: *at, event }.to_string())
             .collect()
     }
 
@@ -193,14 +205,14 @@ impl Trace {
     /// Returns the text of an event without its time.
     #[cfg(test)]
     pub(super) fn text(&self, event: &TraceEvent) -> String {
-        let line = TraceLine { names: MemberNames(&self.names), at: 0, event }.to_string();
+        let line = TraceLine { names: MemberNames(&self.members), at: 0, event }.to_string();
         line.trim_start().split_once(' ').map(|(_, text)| text.to_owned()).unwrap_or_default()
     }
 
     /// Returns the contents of an envelope as text.
     #[cfg(test)]
     pub(super) fn envelope_text(&self, to: usize, envelope: &Bytes) -> String {
-        MemberNames(&self.names).envelope(to, envelope)
+        MemberNames(&self.members).envelope(to, envelope)
     }
 
     fn add_to_hash(&mut self, value: u64) {
@@ -208,16 +220,16 @@ impl Trace {
     }
 
     fn hash_event(&mut self, event: &TraceEvent) {
-        let bytes = |bytes: &[u8]| u64::from(crc32fast::hash(bytes));
+        let crc = |bytes: &[u8]| u64::from(crc32fast::hash(bytes));
         let values = match event {
             TraceEvent::Sent { from, to, envelope, arrives } => {
-                [1, pack_positions(*from, *to), bytes(envelope), arrives.unwrap_or(u64::MAX)]
+                [1, pack_positions(*from, *to), crc(envelope), arrives.unwrap_or(u64::MAX)]
             }
             TraceEvent::Arrived { from, to, envelope } => {
                 [2, pack_positions(*from, *to), envelope.len() as u64, 0]
             }
             TraceEvent::Held { from, to, envelope } => {
-                [13, pack_positions(*from, *to), bytes(envelope), 0]
+                [13, pack_positions(*from, *to), crc(envelope), 0]
             }
             TraceEvent::Searched { from, to, arrives, .. } => {
                 [14, pack_positions(*from, *to), arrives.unwrap_or(u64::MAX), 0]
@@ -231,24 +243,24 @@ impl Trace {
                 [6, pack_positions(*node, 0), *applied, *last]
             }
             TraceEvent::Refused { node, why } => {
-                [7, pack_positions(*node, 0), bytes(why.as_bytes()), 0]
+                [7, pack_positions(*node, 0), crc(why.as_bytes()), 0]
             }
             TraceEvent::Halted { node, why } => {
-                [8, pack_positions(*node, 0), bytes(why.as_bytes()), 0]
+                [8, pack_positions(*node, 0), crc(why.as_bytes()), 0]
             }
             TraceEvent::Crashed { node, power } => {
                 [9, pack_positions(*node, 0), u64::from(*power), 0]
             }
             TraceEvent::FaultBegan { fault, message } => {
-                [10, *fault as u64, bytes(message.as_bytes()), 0]
+                [10, *fault as u64, crc(message.as_bytes()), 0]
             }
             TraceEvent::FaultEnded { fault, message } => {
-                [11, *fault as u64, bytes(message.as_bytes()), 0]
+                [11, *fault as u64, crc(message.as_bytes()), 0]
             }
             TraceEvent::Streamed { client, member, frames, .. } => {
-                [15, pack_positions(*member, 0), bytes(client.as_bytes()), bytes(&frames.concat())]
+                [15, pack_positions(*member, 0), crc(client.as_bytes()), crc(&frames.concat())]
             }
-            TraceEvent::Note { text } => [12, bytes(text.as_bytes()), 0, 0],
+            TraceEvent::Note { text } => [12, crc(text.as_bytes()), 0, 0],
         };
         for value in values {
             self.add_to_hash(value);
@@ -260,7 +272,7 @@ fn describe_frame(frame: Bytes, is_from_client: bool) -> String {
     let text = if is_from_client {
         ClientFrame::decode(frame).map(|frame| format!("{frame:?}"))
     } else {
-        MemberFrame::decode(frame).map(|it| format!("{:?} at {}", it.message, it.revision))
+        MemberFrame::decode(frame).map(|frame| format!("{:?} at {}", frame.message, frame.revision))
     };
     text.unwrap_or_else(|error| error.to_string())
 }
@@ -278,23 +290,22 @@ struct TraceLine<'a> {
 
 /// The names and addresses of all members.
 #[derive(Clone, Copy)]
-struct MemberNames<'a>(&'a [(String, EnvelopeAddress)]);
+struct MemberNames<'a>(&'a [TracedMember]);
 
 impl MemberNames<'_> {
     fn name(&self, node: usize) -> &str {
-        self.0.get(node).map_or("?", |(name, _)| name)
+        self.0.get(node).map_or("?", |member| &member.name)
     }
 
     fn envelope(&self, to: usize, envelope: &Bytes) -> String {
         let [from, node] = named_ends(envelope);
         let cluster = named_cluster(envelope);
-        let opened = self.0.get(to).and_then(|(_, address)| {
-            Envelope::open(&EnvelopeAddress { cluster, node, ..*address }, from, envelope.clone())
-                .ok()?
-                .take_body()
-                .ok()
+        let body = self.0.get(to).and_then(|receiver| {
+            let address = EnvelopeAddress { cluster, node, ..receiver.address };
+            let mut opened = Envelope::open(&address, from, envelope.clone()).ok()?;
+            opened.take_body().ok()
         });
-        match opened {
+        match body {
             Some(body) => body.to_string(),
             None => format!("{} bytes that the receiver cannot read", envelope.len()),
         }
@@ -321,10 +332,10 @@ impl fmt::Display for TraceLine<'_> {
             TraceEvent::Streamed { client, member, is_from_client, frames } => {
                 let arrow = if *is_from_client { "⇒" } else { "⇐" };
                 write!(f, "{client} {arrow} {}", self.names.name(*member))?;
-                frames
-                    .iter()
-                    .cloned()
-                    .try_for_each(|it| write!(f, " {:.400}", describe_frame(it, *is_from_client)))
+                for frame in frames {
+                    write!(f, " {:.400}", describe_frame(frame.clone(), *is_from_client))?;
+                }
+                Ok(())
             }
             TraceEvent::Searched { from, to, message, arrives } => {
                 let text = describe_search(message);
@@ -365,7 +376,7 @@ impl fmt::Display for TraceLine<'_> {
 fn describe_search(message: &SearchMessage) -> String {
     let (kind, sender, details) = match message {
         SearchMessage::Probe(Probe { sender, join, .. }) => {
-            let join = join.map(|it| format!(", asks to join {} as {}", it.cluster, it.id));
+            let join = join.map(|join| format!(", asks to join {} as {}", join.cluster, join.id));
             ("probe", sender, join)
         }
         SearchMessage::Answer(Answer { sender, view, refusal, .. }) => {
@@ -378,6 +389,7 @@ fn describe_search(message: &SearchMessage) -> String {
         (false, true) => format!("open cluster {}", sender.cluster),
         (false, false) => format!("cluster {}", sender.cluster),
     };
-    let leader = sender.leader.as_ref().map(|at| format!(", leader at {at}")).unwrap_or_default();
+    let leader =
+        sender.leader.as_ref().map(|address| format!(", leader at {address}")).unwrap_or_default();
     format!("{kind}: {data}{leader}{}", details.unwrap_or_default())
 }

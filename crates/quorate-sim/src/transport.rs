@@ -1,4 +1,6 @@
-//! The background tasks of clients: one is the thread of each client, and two carry each link.
+//! The background tasks of clients.
+//!
+//! One task replaces the thread of each client, and one task carries each end of a link.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
@@ -8,8 +10,10 @@ use bytes::Bytes;
 
 use crate::client::{CLIENT_END, MEMBER_END, SocketId};
 use crate::simulation::Simulation;
+use crate::trace::TraceEvent;
 use crate::world::World;
-use quorate::client::Link;
+use crate::world::connections::SocketRead;
+use quorate::client::{ClientServer, Link};
 use quorate::internals::{Client, LinkStream, nanos};
 
 /// Runs a client until it ends.
@@ -22,6 +26,7 @@ pub(super) fn spawn_host(shared: &Arc<Simulation>, client: Arc<Client>, position
     }));
 }
 
+/// Runs one iteration of a client's thread, unless the client is paused or has ended.
 fn poll_host(
     shared: &Arc<Simulation>,
     client: &Arc<Client>,
@@ -30,7 +35,7 @@ fn poll_host(
     waker: &Waker,
 ) -> Poll<()> {
     let mut world = shared.world.lock();
-    let process = world.client(position).expect("clients are never removed");
+    let process = world.clients.get(position).expect("clients are never removed");
     process.host.waker.lock().get_or_insert_with(|| waker.clone());
     let clock = process.clock;
     let paused_until = process.paused_until;
@@ -39,36 +44,46 @@ fn poll_host(
         client.abort();
         return Poll::Ready(());
     }
-    if world.now < paused_until {
+    if world.cx.now < paused_until {
         alarm.set(&mut world, paused_until, waker);
         return Poll::Pending;
     }
     drop(world);
+
     let tick = client.tick();
-    tick.link.into_iter().for_each(|link| open_link(shared, position, link));
+    if let Some(link) = tick.link {
+        open_link(shared, position, link);
+    }
+
     let mut world = shared.world.lock();
     if let Some(wake_at) = tick.wake_at {
-        let at = clock.simulation_time_at(wake_at).max(world.now + 1);
+        let at = clock.simulation_time_at(wake_at).max(world.cx.now + 1);
         alarm.set(&mut world, at, waker);
         return Poll::Pending;
     }
     if let Some(error) = client.check_open().err().filter(quorate::Error::is_halted) {
-        let name = world.name(position);
-        world.fail(format!("{name} halts: {error}"));
+        let name = world.clients.name(position);
+        world.cx.fail(format!("{name} halts: {error}"));
     }
-    world.end_client(position);
+    let World { clients, checkers, .. } = &mut *world;
+    clients.end(checkers, position);
     Poll::Ready(())
 }
 
+/// Connects a client to a member, and starts the tasks that carry the two ends of the link.
 fn open_link(shared: &Arc<Simulation>, position: usize, link: Link) {
     let mut world = shared.world.lock();
-    let dialed = world.dial(position, &link);
-    let process = world.client(position).expect("clients are never removed");
+    let dialed = dial(&mut world, position, &link);
+    let process = world.clients.get(position).expect("clients are never removed");
     let name = process.name.clone();
     let access = process.access.clone();
-    let active_at = world.now;
+    let active_at = world.cx.now;
     drop(world);
-    let Some((connection, server)) = dialed else { return link.fail("the member is down") };
+
+    let Some((connection, server)) = dialed else {
+        link.fail("the member is down");
+        return;
+    };
     for (end, link) in [(CLIENT_END, link), (MEMBER_END, server.accept(&name, access))] {
         let mut carrier = LinkCarrier {
             shared: Arc::downgrade(shared),
@@ -83,11 +98,24 @@ fn open_link(shared: &Arc<Simulation>, position: usize, link: Link) {
     }
 }
 
+/// Connects a client to the machine of a link. Returns the number of the connection and the server
+/// at its other end, or `None` if no member runs there.
+fn dial(world: &mut World, client: usize, link: &Link) -> Option<(u64, ClientServer)> {
+    let World { cx, machines, clients, connections, .. } = world;
+    let in_use = machines.positions_in_use();
+    let member = in_use[link.position().checked_rem(in_use.len())?];
+    let server = machines.client_server(member)?;
+    let connection = connections.open(&mut cx.rng, client, member);
+    cx.note(format!("{} connects to {}", clients.name(client), machines.name(member)));
+    Some((connection, server))
+}
+
 /// Carries the bytes of one end of a link, as [`Link`] requires of a transport.
 struct LinkCarrier {
     shared: Weak<Simulation>,
     socket: SocketId,
     link: Link,
+    /// The output of the link that the socket has not accepted yet.
     unwritten: Bytes,
     /// Divides the output into frames, for the event log.
     traced: LinkStream,
@@ -100,13 +128,15 @@ impl LinkCarrier {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(shared) = self.shared.upgrade() else { return Poll::Ready(()) };
         let mut world = shared.world.lock();
-        let owner = world.socket(self.socket).map(|socket| {
+        let mut paused_until = None;
+        if let Some(socket) = world.connections.socket(self.socket) {
             socket.waker.get_or_insert_with(|| context.waker().clone());
-            socket.owner
-        });
-        let now = world.now;
-        let paused_until = owner.map(|owner| world.paused_until(owner));
+            let owner = socket.owner;
+            paused_until = Some(world.paused_until(owner));
+        }
+        let now = world.cx.now;
         drop(world);
+
         let wake_at = match paused_until {
             Some(until) if now < until => Some(until),
             Some(_) => self.carry(&shared, now, context),
@@ -116,32 +146,33 @@ impl LinkCarrier {
                 None
             }
         };
-        // Only a link that has caught a panic has no timeout.
+
+        // The idle timeout of a link is zero only after the link has caught a panic.
         let has_panicked = self.link.idle_timeout().is_zero();
         let mut world = shared.world.lock();
         if has_panicked {
-            world.fail("panic in the link of a client".to_owned());
+            world.cx.fail("panic in the link of a client".to_owned());
         }
         let Some(at) = wake_at else {
-            world.close_socket(self.socket, true);
+            world.sockets().close(self.socket, true);
             return Poll::Ready(());
         };
         self.alarm.set(&mut world, at, context.waker());
         Poll::Pending
     }
 
-    /// Reads and writes as much as possible. Returns when to continue, or `None` at the end.
+    /// Reads and writes as much as possible. Returns the time at which to continue, or `None` if
+    /// the link has ended.
     fn carry(&mut self, shared: &Simulation, now: u64, context: &mut Context<'_>) -> Option<u64> {
         let arrival = loop {
             if self.unwritten.is_empty()
                 && let Poll::Ready(output) = self.link.poll_output(context)
             {
                 self.unwritten = output?;
-                let frames = self.traced.receive_frames(&self.unwritten);
-                shared.world.lock().trace_frames(self.socket, frames);
+                self.trace_output(shared);
             }
             if !self.unwritten.is_empty() {
-                if shared.world.lock().write_socket(self.socket, &mut self.unwritten) {
+                if shared.world.lock().sockets().write(self.socket, &mut self.unwritten) {
                     self.active_at = now;
                     continue;
                 }
@@ -152,19 +183,30 @@ impl LinkCarrier {
             if !self.link.wants_input() {
                 break u64::MAX;
             }
-            let read = shared.world.lock().read_socket(self.socket);
+
+            let read = shared.world.lock().connections.read(now, self.socket);
             match read {
-                Ok(bytes) if bytes.is_empty() => {
+                SocketRead::Bytes(bytes) => self.link.receive(&bytes),
+                SocketRead::End => {
                     self.link.report_closed();
                     return None;
                 }
-                Ok(bytes) => self.link.receive(&bytes),
-                Err(arrival) => break arrival,
+                SocketRead::Pending { arrives_at } => break arrives_at,
             }
             self.active_at = now;
         };
         let idle_at = self.active_at.saturating_add(nanos(self.link.idle_timeout()));
         (now < idle_at).then(|| arrival.min(idle_at))
+    }
+
+    /// Adds the frames that the link has just produced to the event log.
+    fn trace_output(&mut self, shared: &Simulation) {
+        let frames = self.traced.receive_frames(&self.unwritten);
+        let mut world = shared.world.lock();
+        let [client, member] = world.connections.owners(self.socket.connection);
+        let client = world.clients.name(client);
+        let is_from_client = self.socket.end == CLIENT_END;
+        world.cx.record(TraceEvent::Streamed { client, member, is_from_client, frames });
     }
 }
 
@@ -178,10 +220,10 @@ struct TaskAlarm {
 impl TaskAlarm {
     /// Wakes the task at `at` or earlier.
     fn set(&mut self, world: &mut World, at: u64, waker: &Waker) {
-        self.scheduled.retain(|scheduled| *scheduled > world.now);
+        self.scheduled.retain(|scheduled| *scheduled > world.cx.now);
         if self.scheduled.last().is_none_or(|next| at < *next) {
             self.scheduled.push(at);
-            world.wake_at(at, waker.clone());
+            world.cx.wake_at(at, waker.clone());
         }
     }
 }

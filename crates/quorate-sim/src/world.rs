@@ -1,126 +1,121 @@
-//! The state of a simulation: members, network, disks, and a queue of future events.
+//! The state of a simulation: machines, clients, the network, and a queue of future events.
+//!
+//! | component | state |
+//! |---|---|
+//! | [`Context`] | the time, the future events, the rng, the event log and the failure |
+//! | [`Machines`] | the members with their disks and clocks, and when their event loops run |
+//! | [`Clients`] | the processes of clients |
+//! | [`Connections`] | the byte streams between clients and members |
+//! | [`Network`] | the links between machines |
+//! | [`Checkers`] | what the checkers have observed |
+//! | [`FaultState`] | which random faults can occur |
+//!
+//! Each component owns its state. Work that spans several components has a handler, which borrows
+//! only the components that it needs:
+//!
+//! | handler | task |
+//! |---|---|
+//! | [`OpenHandler`] | starts the process of a member |
+//! | [`StopHandler`] | halts or kills the process of a member |
+//! | [`LogHandler`] | writes the log |
+//! | [`JobHandler`] | runs the jobs of the snapshot worker |
+//! | [`ValueHandler`] | reads values from history files |
+//! | [`SendHandler`] | puts the messages of a member on the network |
+//! | [`DeliveryHandler`] | passes a message that has arrived to its receiver |
+//! | [`ConnectionHandler`] | writes to the connections of clients, and closes them |
+//! | [`CheckHandler`] | passes the events of a member to the checkers |
+//! | [`FaultHandler`] | begins and ends faults |
+//!
+//! [`World`] takes the next event from the queue, and passes it to a component or a handler.
+//!
+//! A recorded seed repeats its run only while all random numbers are drawn, and all events are
+//! scheduled, in the same order. Even a number that is drawn and then not used is part of that
+//! order.
 
+mod checkers;
 mod clients;
+pub(crate) mod connections;
+mod context;
+mod delivery;
+mod disk_faults;
+pub(crate) mod events;
 mod fault_injection;
-mod history_files;
+mod fault_state;
 mod jobs;
+mod link_faults;
+mod log_writes;
 pub(crate) mod machines;
-pub(crate) mod process;
-mod releases;
+mod open;
 mod routing;
+pub(crate) mod stop;
+#[cfg(feature = "selftest")]
 pub(crate) mod stranger;
+mod value_reads;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::mem::take;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
-use std::task::Waker;
 use std::time::Duration;
 
-use bytes::Bytes;
-
-use self::fault_injection::ActiveFault;
-use self::machines::{Configure, MAX_MACHINES, running_members};
+use self::checkers::{CheckHandler, Checkers};
+use self::clients::Clients;
+use self::connections::{ConnectionHandler, Connections};
+use self::context::Context;
+use self::delivery::DeliveryHandler;
+use self::events::{ProcessEvent, SimEvent};
+use self::fault_injection::FaultHandler;
+use self::fault_state::FaultState;
+use self::jobs::JobHandler;
+use self::log_writes::LogHandler;
+use self::machines::{Configure, MAX_MACHINES, Machines};
+use self::open::OpenHandler;
+use self::routing::SendHandler;
+use self::stop::{InterruptedIo, StopHandler};
+use self::value_reads::ValueHandler;
 use crate::backend::{Runtime, Wakeups};
-use crate::checker::{Checker, Clocks, MemberEvent};
-use crate::client::{SimClient, SimConnection};
-use crate::coverage::Coverage;
-use crate::failure::Failure;
-use crate::faults::{Fault, Faults};
-use crate::network::{HeldEnvelope, Network};
-use crate::node::SimNode;
-use crate::rng::{Seed, SimRng};
+use crate::disk::MemoryDisk;
+use crate::faults::Faults;
+use crate::network::Network;
+use crate::node::RunningProcess;
+use crate::rng::Seed;
+use crate::trace::TraceEvent;
+use quorate::internals::{Instant, MachineLimits, NotifyBudget, ReadStep};
+use quorate::{Access, Result};
 
-use self::stranger::Stranger;
-use crate::trace::{Trace, TraceEvent};
-use quorate::internals::{Contact, Input, Instant, MachineLimits, ReadStep, SearchMessage, nanos};
-use quorate::{Error, NodeId};
+/// The number of records that one GC step examines. The number is small, so that GC usually takes
+/// several steps.
+const GC_STEP_RECORDS: usize = 4;
 
-/// The number of event loop iterations between two checks of a driver and its mailbox.
-const DRIVER_CHECK_INTERVAL: u32 = 16;
+/// The time between two GC steps.
+const GC_STEP_INTERVAL: Range<Duration> = Duration::from_micros(100)..Duration::from_millis(5);
 
-/// A future event.
-///
-/// An event that concerns a member carries the member's index and the generation of its process.
-/// The generation lets the simulation ignore events for a process that has ended.
-pub(super) enum SimEvent {
-    Arrive {
-        from: usize,
-        to: usize,
-        envelope: Bytes,
-    },
-    ArriveSearch {
-        #[cfg_attr(not(test), expect(dead_code, reason = "only scenarios drop messages by link"))]
-        from: usize,
-        to: usize,
-        sender: Contact,
-        message: Box<SearchMessage>,
-    },
-    /// The transport of a member reports that another one is gone.
-    Gone {
-        witness: usize,
-        generation: u64,
-        member: NodeId,
-        ended_at: Instant,
-    },
-    Iteration {
-        node: usize,
-        generation: u64,
-    },
-    Alarm {
-        node: usize,
-        generation: u64,
-    },
-    WriteDone {
-        node: usize,
-        generation: u64,
-    },
-    WriteOverdue {
-        node: usize,
-        generation: u64,
-    },
-    JobDone {
-        node: usize,
-        generation: u64,
-    },
-    ValuesRead {
-        node: usize,
-        generation: u64,
-    },
-    Open {
-        node: usize,
-        generation: u64,
-    },
-    Wake(Waker),
-    BeginFault(Fault, u64),
-    EndFault(ActiveFault),
+/// The state of a simulation. See the module documentation.
+pub(super) struct World {
+    pub(super) cx: Context,
+    pub(super) machines: Machines,
+    pub(super) clients: Clients,
+    pub(super) connections: Connections,
+    pub(super) network: Network,
+    pub(super) checkers: Checkers,
+    pub(super) faults: FaultState,
+    /// The attacker, if there is one.
+    #[cfg(feature = "selftest")]
+    pub(super) stranger: Option<stranger::Stranger>,
+    pub(super) settings: ProcessSettings,
+    /// The simulation that owns this world. Handles use it to run the simulation. The builder sets
+    /// this field.
+    pub(super) runtime: Option<Weak<dyn Runtime>>,
+    /// Members that received a request while an event was processed.
+    wakeups: Arc<Wakeups>,
 }
 
-/// An event in the queue. Events are ordered by time, and then by the order in which they were
-/// scheduled.
-struct QueuedEvent {
-    at: u64,
-    number: u64,
-    next: SimEvent,
-}
-
-impl PartialEq for QueuedEvent {
-    fn eq(&self, other: &Self) -> bool {
-        self.number == other.number
-    }
-}
-
-impl Eq for QueuedEvent {}
-
-impl PartialOrd for QueuedEvent {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for QueuedEvent {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.number).cmp(&(other.at, other.number))
-    }
+/// The settings of all members that [`Config`](quorate::Config) does not offer.
+#[derive(Default)]
+pub(super) struct ProcessSettings {
+    pub(super) watch_limits: WatchLimits,
+    pub(super) machine_limits: MachineLimits,
+    /// Which reads find their bytes in the page cache: one bit for each read, repeated.
+    pub(super) cached_reads: u64,
 }
 
 /// The limits on the work that a member does for its watchers in one step.
@@ -138,441 +133,293 @@ impl Default for WatchLimits {
     }
 }
 
-/// The state of a simulation. See the module documentation.
-pub(super) struct World {
-    pub(super) seed: Seed,
-    /// The simulation's global time, in nanoseconds.
-    pub(super) now: u64,
-    scheduled: u64,
-    iterations: u32,
-    queue: BinaryHeap<Reverse<QueuedEvent>>,
-    pub(super) nodes: Vec<SimNode>,
-    pub(super) clients: Vec<SimClient>,
-    /// The connections of clients of which at least one end is open, by their numbers.
-    connections: BTreeMap<u64, SimConnection>,
-    last_connection: u64,
-    /// The change that the test makes to the configuration of every new machine.
-    pub(super) configure: Configure,
-    /// Whether the first machines have a backup, from which the cluster starts.
-    pub(super) has_backup: bool,
-    /// The members whose data the test has destroyed.
-    pub(super) lost: BTreeSet<NodeId>,
-    /// The latest arrival time of any envelope that was sent while faults were enabled.
-    pub(super) delayed_until: u64,
-    /// Whether the random faults that end a process are suspended.
-    pub(super) suspends_crashes: bool,
-    /// Whether the faults have ever included false reports that a member is gone.
-    pub(super) had_false_crashes: bool,
-    /// Whether a run is still founding its cluster.
-    ///
-    /// No bit rot is injected during that time, because a damaged member would need an operator if
-    /// its cluster never opens.
-    pub(super) is_founding: bool,
-    /// Whether hellos and progress reports wait on held links like other envelopes.
-    ///
-    /// If so, probes and answers on held links are lost. Otherwise, all of these bypass the hold.
-    pub(super) holds_hellos: bool,
-    pub(super) network: Network,
-    pub(super) rng: SimRng,
-    pub(super) faults: Faults,
-    /// Whether random faults occur.
-    pub(super) faults_enabled: bool,
-    /// Increases when the random faults are replaced. Scheduled faults of earlier generations are
-    /// ignored.
-    pub(super) fault_generation: u64,
-    /// The number of calls of `heal`.
-    ///
-    /// When a fault that cut links ends, it restores them only if this count has not changed since
-    /// the cut.
-    pub(super) heal_count: u64,
-    /// Whether a script controls the time. Operations then have no latency.
-    pub(super) is_manual: bool,
-    /// The limits on the work that a member does for its watchers in one step.
-    pub(super) watch_limits: WatchLimits,
-    pub(super) machine_limits: MachineLimits,
-    /// Which reads find their bytes in the page cache: one bit for each read, repeated.
-    pub(super) cached_reads: u64,
-    /// Envelopes on links that are held, oldest first.
-    pub(super) held: Vec<HeldEnvelope>,
-    /// Whether a member has received a forged message, in which case members are allowed to halt.
-    pub(super) is_byzantine: bool,
-    /// The attacker, if there is one.
-    pub(super) stranger: Option<Stranger>,
-    pub(super) trace: Trace,
-    pub(super) coverage: Coverage,
-    checkers: Vec<Box<dyn Checker>>,
-    failure: Option<Failure>,
-    /// The command that repeats the run, for the report of a failure.
-    pub(super) replay: Option<String>,
-    /// The simulation that owns this world. Handles use it to run the simulation. The builder sets
-    /// this field.
-    pub(super) runtime: Option<Weak<dyn Runtime>>,
-    /// Members that received a request while an event was processed.
-    pub(super) wakeups: Arc<Wakeups>,
-}
-
 impl World {
     /// Creates a simulation without machines.
     pub(super) fn new(seed: Seed, faults: Faults, configure: Configure) -> Self {
-        let mut rng = SimRng::new(seed);
+        let mut cx = Context::new(seed);
+        let network = Network::new(MAX_MACHINES, &faults, cx.rng.fork());
         Self {
-            seed,
-            now: 0,
-            scheduled: 0,
-            iterations: 0,
-            queue: BinaryHeap::new(),
-            network: Network::new(MAX_MACHINES, &faults, rng.fork()),
-            trace: Trace::new(),
-            rng,
-            faults,
-            faults_enabled: false,
-            fault_generation: 0,
-            heal_count: 0,
-            coverage: Coverage::default(),
-            is_manual: false,
-            watch_limits: WatchLimits::default(),
-            machine_limits: MachineLimits::default(),
-            cached_reads: 0,
-            held: Vec::new(),
-            is_byzantine: false,
+            cx,
+            machines: Machines::new(configure),
+            clients: Clients::default(),
+            connections: Connections::default(),
+            network,
+            checkers: Checkers::default(),
+            faults: FaultState::new(faults),
+            #[cfg(feature = "selftest")]
             stranger: None,
-            checkers: Vec::new(),
-            failure: None,
-            replay: None,
+            settings: ProcessSettings::default(),
             runtime: None,
             wakeups: Arc::default(),
-            nodes: Vec::new(),
-            clients: Vec::new(),
-            connections: BTreeMap::new(),
-            last_connection: 0,
-            configure,
-            has_backup: false,
-            lost: BTreeSet::new(),
-            delayed_until: 0,
-            suspends_crashes: false,
-            had_false_crashes: false,
-            is_founding: false,
-            holds_hellos: true,
         }
     }
 
-    pub(super) fn add_checker(&mut self, checker: Box<dyn Checker>) {
-        self.checkers.push(checker);
-    }
-
-    pub(super) fn set_watch_limits(&mut self, watch_limits: WatchLimits) {
-        self.watch_limits = watch_limits;
-        let up = self.nodes.iter().filter_map(SimNode::running);
-        for running in up {
-            if let Some(step) = watch_limits.step {
-                running.api.watches.set_read_step(step);
-            }
-        }
-    }
-
-    /// Passes the running members to the newest checker, as if they had just opened.
-    pub(super) fn replay_opened(&mut self) {
-        let Some(checker) = self.checkers.last_mut() else { return };
-        let up = self.nodes.iter().filter_map(|node| Some((node.id, node.core()?)));
-        let clocks = Clocks { true_time: self.now, nodes: &self.nodes, clients: &self.clients };
-        let mut results =
-            up.map(|(node, core)| checker.on_event(&MemberEvent::Opened { node, core }, clocks));
-        let violation = results.find_map(Result::err);
-        self.fail_on_violation(0, violation);
-    }
-
-    pub(super) fn now(&self) -> u64 {
-        self.now
-    }
-
-    pub(super) fn local_now(&self, position: usize) -> Instant {
-        let of_node = self.nodes.get(position).map(|node| node.clock);
-        of_node.or_else(|| Some(self.client(position)?.clock)).unwrap_or_default().at(self.now)
-    }
-
-    // ---- failure
-
-    pub(super) fn has_failed(&self) -> bool {
-        self.failure.is_some()
-    }
-
-    pub(super) fn failure(&self) -> Option<&Failure> {
-        self.failure.as_ref()
-    }
-
-    /// Records a violation, which stops the simulation. Only the first violation is kept.
-    pub(super) fn fail(&mut self, message: String) {
-        if self.failure.is_none() {
-            let at = Duration::from_nanos(self.now);
-            let events = self.trace.kept_lines();
-            let replay = self.replay.clone();
-            let history = String::new();
-            self.failure = Some(Failure { seed: self.seed, at, message, events, replay, history });
-        }
-    }
-
-    pub(super) fn notify(
-        &mut self,
-        position: usize,
-        make_event: impl Fn(NodeId, &SimNode) -> Option<MemberEvent<'_>>,
-    ) {
-        let Some(node) = self.nodes.get(position) else { return };
-        let Some(event) = make_event(node.id, node) else { return };
-        self.coverage.on_event(self.now, &event);
-        let clocks = Clocks { true_time: self.now, nodes: &self.nodes, clients: &self.clients };
-        let violation = first_violation(&mut self.checkers, |it| it.on_event(&event, clocks));
-        self.fail_on_violation(position, violation);
-    }
-
-    /// Passes the driver and mailbox of a member to the checkers from time to time.
-    ///
-    /// Occasional checks are sufficient, because a leak makes the queues grow only slowly.
-    pub(super) fn notify_driver(&mut self, position: usize) {
-        self.iterations = self.iterations.wrapping_add(1);
-        let Some(node) = self
-            .nodes
-            .get(position)
-            .filter(|_| self.iterations.is_multiple_of(DRIVER_CHECK_INTERVAL))
-        else {
-            return;
-        };
-        let Some(running) = node.running() else { return };
-        let driver = &running.driver;
-        let mailbox = &running.api.mailbox;
-        let check_driver =
-            |checker: &mut Box<dyn Checker>| checker.check_driver(node.id, driver, mailbox).err();
-        let violation = self.checkers.iter_mut().find_map(check_driver);
-        self.fail_on_violation(position, violation);
-    }
-
-    /// Works like [`notify`](Self::notify), but for an event that does not borrow the machine.
-    pub(super) fn notify_of<'a>(
-        &mut self,
-        position: usize,
-        make_event: impl FnOnce(NodeId) -> MemberEvent<'a>,
-    ) {
-        let Some(event) = self.nodes.get(position).map(|node| make_event(node.id)) else { return };
-        self.coverage.on_event(self.now, &event);
-        let clocks = Clocks { true_time: self.now, nodes: &self.nodes, clients: &self.clients };
-        let violation = first_violation(&mut self.checkers, |it| it.on_event(&event, clocks));
-        self.fail_on_violation(position, violation);
-    }
-
-    fn fail_on_violation(&mut self, position: usize, violation: Option<String>) {
-        if let Some(message) = violation {
-            self.fail(format!("{}: {message}", self.name(position)));
-        }
-    }
-
-    /// Runs the final checks on the remaining state.
-    pub(super) fn check_end(&mut self) {
-        let members: Vec<_> = running_members(&self.nodes).collect();
-        let violation = first_violation(&mut self.checkers, |it| it.end(&members));
-        if let Some(message) = violation {
-            self.fail(message);
-        }
-    }
-
-    /// Notifies the checkers that the disk of a member was damaged on purpose.
-    pub(super) fn notify_damaged(&mut self, position: usize) {
-        let Some(node) = self.nodes.get_mut(position) else { return };
-        node.is_damaged = true;
-        node.may_fail_reads = true;
-        for checker in &mut self.checkers {
-            checker.on_disk_damaged(node.id);
-        }
-    }
-
-    /// Notifies the checkers that the disk of a member was replaced on purpose.
-    pub(super) fn notify_replaced(&mut self, position: usize) {
-        let Some(node) = self.nodes.get(position).map(|node| node.id) else { return };
-        for checker in &mut self.checkers {
-            checker.on_disk_replaced(node);
-        }
-    }
-
-    /// Notifies the checkers that a member halts because it was removed or has lost its data.
-    pub(super) fn notify_retired(&mut self, position: usize, error: &Error) {
-        let Some(node) = self.nodes.get(position).map(|node| node.id) else { return };
-        let violation = first_violation(&mut self.checkers, |it| it.on_retired(node, error));
-        self.fail_on_violation(position, violation);
-    }
-
-    #[cfg(test)]
-    pub(super) fn remove_checkers(&mut self, names: &[&str]) {
-        self.checkers.retain(|checker| !names.contains(&checker.name()));
-    }
-
-    /// Removes all checkers, and allows members to halt.
-    pub(super) fn allow_byzantine(&mut self) {
-        self.is_byzantine = true;
-        self.checkers.clear();
-    }
-
-    // ---- time
-
-    /// Returns a random latency in `from..to`, or zero if a script controls the time.
-    pub(super) fn draw_latency(&mut self, from: Duration, to: Duration) -> Duration {
-        if self.is_manual { Duration::ZERO } else { self.rng.duration(from, to) }
-    }
-
-    pub(super) fn schedule(&mut self, after: Duration, next: SimEvent) {
-        self.schedule_at(self.now.saturating_add(nanos(after)), next);
-    }
-
-    pub(super) fn schedule_at(&mut self, at: u64, next: SimEvent) {
-        self.scheduled += 1;
-        self.queue.push(Reverse(QueuedEvent { at, number: self.scheduled, next }));
-    }
-
-    pub(super) fn wake_at(&mut self, at: u64, waker: Waker) {
-        self.schedule_at(at, SimEvent::Wake(waker));
-    }
-
-    /// Drops the envelopes that are on their way from one machine to another.
-    #[cfg(test)]
-    pub(super) fn drop_envelopes(&mut self, sender: usize, receiver: usize) {
-        let is_on_link = |event: &SimEvent| match *event {
-            SimEvent::Arrive { from, to, .. } | SimEvent::ArriveSearch { from, to, .. } => {
-                (from, to) == (sender, receiver)
-            }
-            _ => false,
-        };
-        self.queue.retain(|Reverse(scheduled)| !is_on_link(&scheduled.next));
-    }
-
-    /// Returns the time of the next event.
-    pub(super) fn next_at(&self) -> Option<u64> {
-        self.queue.peek().map(|Reverse(scheduled)| scheduled.at)
-    }
+    // ---- events
 
     /// Advances the time to the next event and processes it. Returns false if there is none.
     pub(super) fn step(&mut self) -> bool {
-        let Some(Reverse(scheduled)) = self.queue.pop() else { return false };
-        self.now = self.now.max(scheduled.at);
-        match scheduled.next {
+        let Some(event) = self.cx.next_event() else { return false };
+        match event {
             SimEvent::Arrive { from, to, envelope } => {
-                self.deliver_from_member(from, to, envelope);
+                self.deliveries().deliver_from_member(from, to, envelope);
             }
             SimEvent::ArriveSearch { to, sender, message, .. } => {
-                self.deliver_search(sender, to, message);
+                self.deliveries().deliver_search(sender, to, message);
             }
-            SimEvent::Gone { witness, generation, member, ended_at } => {
-                if self.is_current_generation(witness, generation) {
-                    self.deliver_hint(witness, Input::Gone { member, ended_at });
-                }
-            }
-            SimEvent::Iteration { node, generation } => self.on_iteration_due(node, generation),
-            SimEvent::Alarm { node, generation } => self.on_alarm(node, generation),
-            SimEvent::WriteDone { node, generation } => self.on_write_done(node, generation),
-            SimEvent::WriteOverdue { node, generation } => self.on_write_overdue(node, generation),
-            SimEvent::JobDone { node, generation } => self.on_job_done(node, generation),
-            SimEvent::ValuesRead { node, generation } => self.on_values_read(node, generation),
-            SimEvent::Open { node, generation } => {
-                if self.is_current_generation(node, generation) {
-                    self.open(node);
+            SimEvent::Process { position, generation, event } => {
+                if self.machines.is_current_generation(position, generation) {
+                    self.on_process_event(position, event);
                 }
             }
             SimEvent::Wake(waker) => waker.wake(),
-            SimEvent::BeginFault(fault, fault_generation) => {
-                self.begin_fault(fault, fault_generation);
-            }
-            SimEvent::EndFault(active) => self.end_fault(active),
+            SimEvent::BeginFault { fault, generation } => self.injector().begin(fault, generation),
+            SimEvent::EndFault(active) => self.injector().end(active),
         }
+
         for position in self.wakeups.take() {
             self.schedule_iteration(position);
         }
         true
     }
 
-    /// Advances the time without processing an event.
-    pub(super) fn advance_to(&mut self, at: u64) {
-        self.now = self.now.max(at);
-    }
-
-    pub(super) fn has_full_disk(&self) -> bool {
-        self.nodes.iter().filter_map(SimNode::running).any(|running| running.is_disk_full)
-    }
-
-    pub(super) fn is_current_generation(&self, position: usize, generation: u64) -> bool {
-        self.nodes.get(position).is_some_and(|node| node.generation == generation)
-    }
-
-    pub(super) fn name(&self, position: usize) -> String {
-        let of_node = self.nodes.get(position).map(|node| &*node.name);
-        of_node.or_else(|| Some(&*self.client(position)?.name)).unwrap_or("?").to_owned()
-    }
-
-    pub(super) fn add(&mut self, event: TraceEvent) {
-        self.trace.add(self.now, event);
-    }
-
-    // ---- event loops
-
-    /// Schedules an event loop iteration after a short delay, during which more inputs may arrive.
-    pub(super) fn schedule_iteration(&mut self, position: usize) {
-        let gap = self.draw_latency(Duration::ZERO, Duration::from_micros(10));
-        let at = self.now + nanos(gap);
-        self.schedule_iteration_at(position, at);
-    }
-
-    pub(super) fn schedule_iteration_at(&mut self, position: usize, at: u64) {
-        let Some(node) = self.nodes.get_mut(position) else { return };
-        if node.iteration_at.is_none_or(|scheduled| at < scheduled) {
-            node.iteration_at = Some(at);
-            let generation = node.generation;
-            self.schedule_at(at, SimEvent::Iteration { node: position, generation });
+    fn on_process_event(&mut self, position: usize, event: ProcessEvent) {
+        match event {
+            ProcessEvent::Open => self.opener().open(position),
+            ProcessEvent::Iteration => {
+                if self.machines.take_due_iteration(&mut self.cx, position) {
+                    self.run_iteration(position);
+                }
+            }
+            ProcessEvent::Alarm => self.machines.on_alarm(&mut self.cx, position),
+            ProcessEvent::WriteDone => {
+                if let Err(error) = self.logs().on_write_done(position) {
+                    self.stopper().halt(position, error);
+                }
+            }
+            ProcessEvent::WriteOverdue => self.logs().on_write_overdue(position),
+            ProcessEvent::JobDone => self.on_job_done(position),
+            ProcessEvent::ValuesRead => self.values().on_read_done(position),
+            ProcessEvent::Gone { member, ended_at } => {
+                self.deliveries().deliver_gone(position, member, ended_at);
+            }
         }
     }
 
-    /// Schedules an event loop iteration for the time `at`. A later call replaces this time.
-    pub(super) fn set_alarm(&mut self, position: usize, at: u64) {
-        let Some(node) = self.nodes.get_mut(position) else { return };
-        node.wake_at = at;
-        if node.alarm.is_none_or(|scheduled| at < scheduled) {
-            node.alarm = Some(at);
-            let generation = node.generation;
-            self.schedule_at(at, SimEvent::Alarm { node: position, generation });
+    /// Runs the event loop of a member once, and starts the I/O that the member requests.
+    fn run_iteration(&mut self, position: usize) {
+        let node = &mut self.machines[position];
+        let clock = node.clock;
+        let now = clock.at(self.cx.now);
+        let Some(running) = node.running_mut() else { return };
+        let RunningProcess { driver, backend, queues, .. } = running;
+        let backend = Arc::clone(backend);
+        backend.set_iteration_time(now);
+        let result = driver.run_once(|| now, &backend.mailbox, |output| queues.execute(output));
+        let responses = match result {
+            Ok(responses) => responses,
+            Err(error) => {
+                self.stopper().halt(position, error);
+                return;
+            }
+        };
+        backend.publish(&driver.core);
+        let sends = take(&mut queues.sends);
+        let searches = take(&mut queues.searches);
+
+        // Notify the checkers before garbage collection, so that they see every version of each
+        // key.
+        let term = driver.core.term().get();
+        let applied = driver.core.machine().applied().0.get();
+        if take(&mut running.has_new_directory) {
+            self.jobs().on_member_created(position);
         }
+        self.cx.record(TraceEvent::Iterated { node: position, term, applied });
+        self.checks().notify_iterated(position);
+
+        let Some(running) = self.machines.running_mut(position) else { return };
+        let core = &running.driver.core;
+        let has_unapplied = core.has_unapplied() && !core.inspector().is_entry_waiting();
+        let has_more_garbage = running.driver.collect_garbage(GC_STEP_RECORDS);
+        let mut wake_at = clock.simulation_time_at(running.driver.wake_at());
+
+        for send in sends {
+            self.sender().send(position, send);
+        }
+        for search in searches {
+            self.sender().send_search(position, &search);
+        }
+        responses.send(&backend.mailbox);
+        let limit = self.settings.watch_limits.notify_budget;
+        let budget = NotifyBudget { records: limit, watchers: limit };
+        let has_more_notifications = backend.watches.advance(now, budget, true);
+        if has_more_notifications || has_unapplied {
+            self.schedule_iteration(position);
+        }
+
+        self.logs().start_writing(position);
+        self.jobs().start_next(position);
+        self.values().start_reads(position);
+        self.checkers.check_driver(&mut self.cx, &self.machines[position]);
+
+        if has_more_garbage {
+            let Range { start, end } = GC_STEP_INTERVAL;
+            let pause = if self.cx.is_manual { end } else { self.cx.rng.duration(start, end) };
+            wake_at = wake_at.min(self.cx.after(pause));
+        }
+        let wake_at = wake_at.max(self.cx.now + 1);
+        self.machines.set_alarm(&mut self.cx, position, wake_at);
     }
 
-    fn on_alarm(&mut self, position: usize, generation: u64) {
-        let now = self.now;
-        let Some(node) = self.nodes.get_mut(position) else { return };
-        if node.generation != generation || node.alarm != Some(now) {
-            return;
-        }
-        node.alarm = None;
-        let at = node.wake_at;
-        if now < at {
-            self.set_alarm(position, at);
+    /// Runs a snapshot job at its scheduled end, unless the member is blocked or crashes in it.
+    fn on_job_done(&mut self, position: usize) {
+        let blocked_until = self.machines[position].blocked_until();
+        if self.cx.now < blocked_until {
+            self.machines.schedule_at(&mut self.cx, position, blocked_until, ProcessEvent::JobDone);
+        } else if let Some(crash) = self.jobs().draw_crash(position) {
+            self.stopper().stop(position, InterruptedIo::Job(crash.disk_ops), crash.power);
+            self.machines.open_later(&mut self.cx, position);
         } else {
-            self.schedule_iteration_at(position, now);
+            self.run_snapshot_job(position);
         }
     }
 
-    fn on_iteration_due(&mut self, position: usize, generation: u64) {
-        let now = self.now;
-        let Some(node) = self.nodes.get_mut(position) else { return };
-        if node.generation != generation || node.iteration_at != Some(now) {
-            return;
+    /// Runs the oldest snapshot job of a member now. The member halts if the job fails.
+    pub(super) fn run_snapshot_job(&mut self, position: usize) {
+        if let Err(error) = self.jobs().run_oldest(position) {
+            self.stopper().halt(position, error);
         }
-        node.iteration_at = None;
-        if now < node.paused_until {
-            let at = node.paused_until;
-            return self.schedule_iteration_at(position, at);
-        }
-        self.run_iteration(position);
     }
-}
 
-/// Returns the first violation that a checker finds, with the name of the checker.
-fn first_violation(
-    checkers: &mut [Box<dyn Checker>],
-    check: impl Fn(&mut dyn Checker) -> Result<(), String>,
-) -> Option<String> {
-    let named = |checker: &dyn Checker, message: String| format!("{}: {message}", checker.name());
-    checkers
-        .iter_mut()
-        .find_map(|checker| check(&mut **checker).err().map(|message| named(&**checker, message)))
+    /// Schedules an event loop iteration. See [`Machines::schedule_iteration`].
+    pub(super) fn schedule_iteration(&mut self, position: usize) {
+        self.machines.schedule_iteration(&mut self.cx, position);
+    }
+
+    // ---- members and clients
+
+    /// Starts a replica with an empty disk on the machine `name`, adding that machine if necessary.
+    pub(super) fn join(&mut self, name: &str, address: &str) -> Result<()> {
+        let config = self.machines.new_config(name, address)?;
+        let position = match self.machines.iter().position(|node| node.name == name) {
+            Some(position) => {
+                self.stopper().replace_disk(position, MemoryDisk::new());
+                self.machines[position].set_config(config);
+                self.machines[position].addresses = vec![address.to_owned()];
+                position
+            }
+            None => self.machines.add(&mut self.cx, config, address.to_owned())?,
+        };
+        self.machines.start_if_down(&mut self.cx, position);
+        Ok(())
+    }
+
+    /// Adds the process of a client, and returns its position.
+    pub(super) fn add_client(&mut self, name: &str, access: Access) -> usize {
+        let runtime = self.runtime.clone().expect("the builder sets the runtime first");
+        let position = self.clients.add(&mut self.cx, runtime, name, access);
+        self.injector().draw_clock_rate(position);
+        position
+    }
+
+    /// Sets the limits for watchers, also on the members that are running.
+    #[cfg(feature = "selftest")]
+    pub(super) fn set_watch_limits(&mut self, limits: WatchLimits) {
+        self.settings.watch_limits = limits;
+        let Some(step) = limits.step else { return };
+        for running in self.machines.iter().filter_map(crate::node::SimNode::running) {
+            running.backend.watches.set_read_step(step);
+        }
+    }
+
+    /// Records that the disk of a member was damaged on purpose, and notifies the checkers.
+    pub(super) fn notify_damaged(&mut self, position: usize) {
+        self.checkers.on_disk_damaged(&mut self.machines[position]);
+    }
+
+    /// Returns the time of the own clock of a member or a client.
+    pub(super) fn local_now(&self, position: usize) -> Instant {
+        let clock = match self.machines.get(position) {
+            Some(node) => node.clock,
+            None => self.clients.get(position).map(|client| client.clock).unwrap_or_default(),
+        };
+        clock.at(self.cx.now)
+    }
+
+    /// Returns the time at which the pause of a member or a client ends.
+    pub(super) fn paused_until(&self, position: usize) -> u64 {
+        match self.machines.get(position) {
+            Some(node) => node.paused_until,
+            None => self.clients.get(position).map_or(0, |client| client.paused_until),
+        }
+    }
+
+    /// Returns whether all pauses and stalls have ended.
+    pub(super) fn is_unblocked(&self) -> bool {
+        self.machines.iter().all(|node| node.blocked_until() <= self.cx.now)
+            && self.clients.as_slice().iter().all(|client| client.paused_until <= self.cx.now)
+    }
+
+    /// Returns whether no process is down, paused or stalled, and the members have converged.
+    pub(super) fn is_settled(&self) -> bool {
+        !self.machines.is_any_down() && self.is_unblocked() && self.machines.have_converged()
+    }
+
+    // ---- handlers
+
+    pub(super) fn opener(&mut self) -> OpenHandler<'_> {
+        let Self { cx, machines, clients, checkers, faults, settings, runtime, wakeups, .. } = self;
+        let runtime = runtime.as_ref().expect("the builder sets the runtime first");
+        OpenHandler { cx, machines, clients, checkers, faults, settings, runtime, wakeups }
+    }
+
+    pub(super) fn stopper(&mut self) -> StopHandler<'_> {
+        let Self { cx, machines, clients, connections, network, checkers, faults, .. } = self;
+        StopHandler { cx, machines, clients, connections, network, checkers, faults }
+    }
+
+    pub(super) fn logs(&mut self) -> LogHandler<'_> {
+        let Self { cx, machines, clients, checkers, .. } = self;
+        LogHandler { cx, machines, clients, checkers }
+    }
+
+    fn jobs(&mut self) -> JobHandler<'_> {
+        let Self { cx, machines, clients, checkers, faults, .. } = self;
+        JobHandler { cx, machines, clients, checkers, faults }
+    }
+
+    fn values(&mut self) -> ValueHandler<'_> {
+        let Self { cx, machines, faults, .. } = self;
+        ValueHandler { cx, machines, faults }
+    }
+
+    fn sender(&mut self) -> SendHandler<'_> {
+        SendHandler {
+            cx: &mut self.cx,
+            machines: &mut self.machines,
+            network: &mut self.network,
+            checkers: &mut self.checkers,
+            faults: &mut self.faults,
+            #[cfg(feature = "selftest")]
+            stranger: self.stranger.as_mut(),
+        }
+    }
+
+    pub(super) fn deliveries(&mut self) -> DeliveryHandler<'_> {
+        let Self { cx, machines, .. } = self;
+        DeliveryHandler { cx, machines }
+    }
+
+    pub(super) fn sockets(&mut self) -> ConnectionHandler<'_> {
+        let Self { cx, connections, network, faults, .. } = self;
+        ConnectionHandler { cx, connections, network, faults }
+    }
+
+    pub(super) fn checks(&mut self) -> CheckHandler<'_> {
+        let Self { cx, machines, clients, checkers, .. } = self;
+        CheckHandler { cx, machines, clients, checkers }
+    }
+
+    pub(super) fn injector(&mut self) -> FaultHandler<'_> {
+        FaultHandler { world: self }
+    }
 }

@@ -60,5 +60,6 @@ async fn work(store: Store, name: &str) -> quorate::Result<()> {
         shard.stopping().await;
         Ok(())
     });
-    tokio::try_join!(schedule, lead, shards).map(drop)
+    tokio::try_join!(schedule, lead, shards)?;
+    Ok(())
 }

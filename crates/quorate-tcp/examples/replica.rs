@@ -1,4 +1,4 @@
-//! A replica of a service whose cluster looks after itself. The example `fleet` runs several.
+//! A replica of a service whose cluster looks after itself. The test `fleet` runs several.
 //!
 //! ```sh
 //! replica NAME ADDRESS SEED,SEED.. [SETTING=VALUE]..
@@ -36,9 +36,9 @@ const JOB_INTERVAL: Duration = Duration::from_millis(200);
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-async fn open(name: &str, address: &str, seeds: &str, tls: Tls) -> Fallible<Node> {
+async fn open(name: &str, address: &str, seeds: &str, more: &[String], tls: Tls) -> Fallible<Node> {
     let config = Config::new(name, "data").address(address).seeds(seeds.split(',')).voters(3);
-    Ok(Node::open(with_settings(config)?, TcpTransport::bind(address, tls)?).await?)
+    Ok(Node::open(with_settings(config, more)?, TcpTransport::bind(address, tls)?).await?)
 }
 
 fn serve_operators(node: &Node, tls: ClientPortTls) -> Fallible<(ClientListener, HttpListener)> {
@@ -50,11 +50,14 @@ fn serve_operators(node: &Node, tls: ClientPortTls) -> Fallible<(ClientListener,
     Ok((serve_clients(node, clients, tls, operator)?, http::serve_on(node, probes, page)?))
 }
 
+fn main() -> Fallible<()> {
+    run(&Vec::from_iter(env::args().skip(1)))
+}
+
 #[tokio::main]
-pub(crate) async fn main() -> Fallible<()> {
+pub(crate) async fn run(args: &[String]) -> Fallible<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let args: Vec<String> = env::args().skip(1).collect();
-    let [name, address, seeds, ..] = &args[..] else {
+    let [name, address, seeds, settings @ ..] = args else {
         return Err("usage: replica NAME ADDRESS SEED,SEED.. [SETTING=VALUE]..".into());
     };
     let dir = env::var("TLS_DIR").map_err(|error| format!("TLS_DIR: {error}"))?;
@@ -62,7 +65,7 @@ pub(crate) async fn main() -> Fallible<()> {
     let tls = Tls::from_pem_files(format!("{dir}/ca.pem"), certificate, key)?;
     let for_operators = tls.for_clients(format!("{dir}/operators.pem"))?;
 
-    let node = Arc::new(open(name, address, seeds, tls).await?);
+    let node = Arc::new(open(name, address, seeds, settings, tls).await?);
     let (port, http) = serve_operators(&node, for_operators)?;
     println!(
         "{name} is open: at {}, {} and {}",
@@ -78,8 +81,8 @@ pub(crate) async fn main() -> Fallible<()> {
 }
 
 /// Applies the settings on the command line. Times are in milliseconds.
-fn with_settings(config: Config) -> Fallible<Config> {
-    env::args().skip(4).try_fold(config, |config, arg| {
+fn with_settings(config: Config, settings: &[String]) -> Fallible<Config> {
+    settings.iter().try_fold(config, |config, arg| {
         let (setting, value) = arg.split_once('=').ok_or("a setting has the form NAME=VALUE")?;
         let time = value.parse().map(Duration::from_millis);
         Ok(match setting {
@@ -156,14 +159,17 @@ async fn execute(node: &Node, words: &[&str]) -> Fallible<String> {
         ["status"] => format!("{:?}", node.status()),
         ["obstacle"] => node.status().obstacle.unwrap_or_default(),
         ["voters", count] => {
-            node.members().set_voters(count.parse()?).await.map(|()| "done")?.into()
+            node.members().set_voters(count.parse()?).await?;
+            "done".into()
         }
         ["candidates"] => {
             let all = store.election("jobs").contenders().await?;
             let all = [all.holders, all.waiters].concat();
             let lines: String = all
                 .iter()
-                .map(|it| format!("\n  {} {}", it.value.escape_ascii(), it.lease))
+                .map(|candidate| {
+                    format!("\n  {} {}", candidate.value.escape_ascii(), candidate.lease)
+                })
                 .collect();
             format!("{} candidates{lines}", all.len())
         }
@@ -171,10 +177,10 @@ async fn execute(node: &Node, words: &[&str]) -> Fallible<String> {
         ["hash"] => format!("{:?}", node.hash().await?),
         ["members"] => {
             let list = node.members().list().await?;
-            let show = |it: &MemberInfo| {
-                let is_leader = list.leader == Some(it.id);
-                let role = if is_leader { "leader".into() } else { it.role.to_string() };
-                format!("\n  {} {} {} {role}", it.name, it.id, it.address)
+            let show = |member: &MemberInfo| {
+                let is_leader = list.leader == Some(member.id);
+                let role = if is_leader { "leader".into() } else { member.role.to_string() };
+                format!("\n  {} {} {} {role}", member.name, member.id, member.address)
             };
             let lines: String = list.members.iter().map(show).collect();
             format!("{} members{lines}", list.members.len())

@@ -41,11 +41,14 @@ const MEMBERS: [(&str, &str); 3] =
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+fn main() -> Result<(), Box<dyn Error>> {
+    run(&Vec::from_iter(env::args().skip(1)))
+}
+
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let mut args = env::args().skip(1);
-    let name = args.next().ok_or("usage: tcp_cluster NAME [SETTING=VALUE]..")?;
+    let (name, settings) = args.split_first().ok_or("usage: tcp_cluster NAME [SETTING=VALUE]..")?;
     let mut config = json!({
         "name": name,
         "data_dir": format!("/tmp/quorate/{name}"),
@@ -53,7 +56,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         "seeds": MEMBERS.map(|(_, address)| address),
         "found_if_all_empty": true,
     });
-    for arg in args {
+    for arg in settings {
         let (setting, value) = arg.split_once('=').ok_or("a setting has the form NAME=VALUE")?;
         config[setting] = serde_json::from_str(value).unwrap_or_else(|_| value.into());
     }
@@ -116,11 +119,12 @@ async fn execute(node: &Node, words: &[&str]) -> Result<String, Box<dyn Error + 
         ["hash"] => format!("{:?}", node.hash().await?),
         ["members"] => {
             let list = members.list().await?;
-            let show = |it: &MemberInfo| {
-                let is_leader = list.leader == Some(it.id);
-                let role = if is_leader { "leader".into() } else { it.role.to_string() };
-                let delay = it.promotion_delay.map(|why| format!(" ({why})")).unwrap_or_default();
-                format!("\n  {} {} {} {role}{delay}", it.name, it.id, it.address)
+            let show = |member: &MemberInfo| {
+                let is_leader = list.leader == Some(member.id);
+                let role = if is_leader { "leader".into() } else { member.role.to_string() };
+                let delay =
+                    member.promotion_delay.map(|why| format!(" ({why})")).unwrap_or_default();
+                format!("\n  {} {} {} {role}{delay}", member.name, member.id, member.address)
             };
             let lines: String = list.members.iter().map(show).collect();
             format!("{} members{lines}", list.members.len())

@@ -50,7 +50,8 @@ impl<'a> AddressPart<'a> {
 
     /// Returns the TLS for a connection to this entry, or `None` for plain text.
     ///
-    /// The scheme can always demand TLS. Only with `allows_plain` can it waive TLS or name a file.
+    /// The scheme can always demand TLS. It can turn TLS off, or name a socket file, only if
+    /// `allows_plain` is set.
     pub(crate) fn select_tls(
         self,
         tls: Option<&Tls>,

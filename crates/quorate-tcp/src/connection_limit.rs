@@ -11,12 +11,18 @@ use tokio::sync::oneshot;
 /// A new connection is always admitted, because idle ones must not lock out the members. It
 /// replaces one of the machine that has the most, so a busy machine displaces only its own.
 pub(crate) struct ConnectionLimit {
-    /// The connections with their remote addresses, the oldest first.
-    ///
-    /// Dropping a sender ends the connection. Dropping its task instead could wait for a thread
-    /// that drops the transport, and so waits for the current task.
-    open: Mutex<Vec<(SocketAddr, oneshot::Sender<()>)>>,
+    /// The connections, the oldest first.
+    open: Mutex<Vec<OpenConnection>>,
     max_count: usize,
+}
+
+struct OpenConnection {
+    remote: SocketAddr,
+    /// Dropping this sender ends the connection.
+    ///
+    /// Dropping the task of the connection instead could deadlock. The drop waits while the task is
+    /// polled, and that poll may be dropping the transport, which waits for the current task.
+    end: oneshot::Sender<()>,
 }
 
 impl ConnectionLimit {
@@ -30,18 +36,19 @@ impl ConnectionLimit {
     /// returns its address.
     pub(crate) fn add(&self, remote: SocketAddr, end: oneshot::Sender<()>) -> Option<SocketAddr> {
         let mut open = self.open.lock();
-        open.retain(|(_, end)| !end.is_closed());
-        open.push((remote, end));
+        open.retain(|connection| !connection.end.is_closed());
+        open.push(OpenConnection { remote, end });
         if open.len() <= self.max_count {
             return None;
         }
         let mut counts = BTreeMap::<_, usize>::new();
-        for (remote, _) in open.iter() {
-            *counts.entry(remote.ip()).or_default() += 1;
+        for connection in open.iter() {
+            *counts.entry(connection.remote.ip()).or_default() += 1;
         }
         let most = counts.values().max();
-        let oldest = open.iter().position(|(remote, _)| counts.get(&remote.ip()) == most)?;
-        Some(open.remove(oldest).0)
+        let oldest =
+            open.iter().position(|connection| counts.get(&connection.remote.ip()) == most)?;
+        Some(open.remove(oldest).remote)
     }
 }
 
@@ -56,7 +63,9 @@ mod tests {
         let mut add = |machine, port| {
             let (end, ended) = oneshot::channel();
             ends.push(ended);
-            limit.add(SocketAddr::from(([10, 0, 0, machine], port)), end).map(|it| it.port())
+            limit
+                .add(SocketAddr::from(([10, 0, 0, machine], port)), end)
+                .map(|remote| remote.port())
         };
         let replaced = [add(1, 10), add(2, 20), add(2, 21), add(2, 22), add(3, 30), add(4, 40)];
         assert_eq!(replaced, [None, None, None, Some(20), Some(21), Some(10)]);

@@ -40,7 +40,8 @@ pub(crate) enum ExpectedNode<'a> {
 
 /// Connects to a member, and sends it the hello.
 ///
-/// If another node accepts the connection, this fails, and stores it in `other_receiver`.
+/// If another node accepts the connection, this fails, and stores the connection in
+/// `other_receiver`.
 pub(crate) async fn greet(
     target: &SocketTarget,
     tls: Option<&Tls>,

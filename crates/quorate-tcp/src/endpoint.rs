@@ -83,12 +83,13 @@ impl NodeInbox for Inbox {
 #[derive(Debug)]
 pub(crate) struct KnownPeer {
     pub(crate) peer: Peer,
-    /// One for each part of the address.
+    /// The resolver of each entry of the address.
     pub(crate) hosts: Vec<Arc<HostResolver>>,
     pub(crate) outage: Mutex<PeerOutage>,
     /// The current incoming connection of each lane. It ends when its sender is dropped.
     pub(crate) accepted: Mutex<BTreeMap<Lane, oneshot::Sender<()>>>,
-    /// Changes whenever the member has connected to this one, which shows that it runs, and where.
+    /// The IP address from which the member has last connected. Each connection notifies the
+    /// subscribers, because it shows that the member runs.
     pub(crate) has_connected: watch::Sender<Option<IpAddr>>,
 }
 
@@ -103,7 +104,7 @@ impl KnownPeer {
 
     /// Returns whether the urgent connection from the member is open.
     pub(crate) fn is_connected(&self) -> bool {
-        self.accepted.lock().get(&Lane::Urgent).is_some_and(|it| !it.is_closed())
+        self.accepted.lock().get(&Lane::Urgent).is_some_and(|sender| !sender.is_closed())
     }
 
     /// Returns the entries of the address, each with its resolver.
@@ -202,7 +203,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the current ids. They belong together only while the node calls the transport.
+    /// Returns the current ids. The two reads are consistent only during a call from the node to
+    /// the transport.
     pub(crate) fn own_ids(&self) -> OwnIds {
         OwnIds { cluster: self.inbox.cluster(), node: self.inbox.id() }
     }

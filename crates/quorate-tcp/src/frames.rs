@@ -99,7 +99,10 @@ pub(crate) async fn send_queue(
 ) -> io::Result<()> {
     let mut output = BufWriter::with_capacity(BUFFER_BYTES, output);
     loop {
-        let waiting = pings.try_recv().ok().map(|()| Bytes::new()).or_else(|| queue.try_next());
+        let waiting = match pings.try_recv() {
+            Ok(()) => Some(Bytes::new()),
+            Err(_) => queue.try_next(),
+        };
         let frame = if let Some(frame) = waiting {
             frame
         } else {

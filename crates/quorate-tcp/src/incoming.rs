@@ -39,7 +39,7 @@ const MAX_SEARCHES: usize = 64;
 /// The pause after an error of the operating system, such as too many open files.
 pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How often an open connection in plain text checks that this member still accepts it.
-/// Unit tests wait for it.
+/// The interval is short in unit tests, which wait for the check.
 const PLAIN_CHECK_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1_000 });
 
 /// The incoming connections of a node.
@@ -50,19 +50,19 @@ pub(crate) struct Incoming {
     logged_rejections: RecentReasons,
     /// The connections of nodes that are not in the list of the members.
     unlisted: ConnectionLimit,
-    /// The connections of the search. With their own limit, they and the connections of members
-    /// cannot displace each other after their first frame.
+    /// The connections of the search. They have their own limit, so that after the first frame a
+    /// search connection and a connection of a member cannot displace each other.
     searches: ConnectionLimit,
     /// Whether the node has halted. Its member may then start elsewhere, so the other members must
-    /// not stay connected to this one.
+    /// not stay connected to the halted node.
     has_halted: watch::Sender<bool>,
 }
 
 /// The accepted sender of a connection.
 enum IdentifiedSender {
-    /// It sends the envelopes of a lane.
+    /// The sender sends the envelopes of a lane.
     Member(CheckedSender),
-    /// It sends one message of the search.
+    /// The sender sends one message of the search.
     Search(SearchHello),
 }
 
@@ -126,7 +126,8 @@ impl Incoming {
                     }
                     let incoming = Arc::clone(&self);
                     tasks.push(ScopedTask::spawn(&runtime, async move {
-                        // This also drops `replaced`, which shows that the handshake has ended.
+                        // The `select!` drops `replaced` when it ends. After that, the connection
+                        // no longer counts as a handshake.
                         let identified = tokio::select! {
                             identified = incoming.identify(socket, remote, uses_tls) => identified,
                             _ = replaced => return,
@@ -143,7 +144,8 @@ impl Incoming {
                     }));
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut is_failing, true) {
+                    if !is_failing {
+                        is_failing = true;
                         let cluster = self.endpoint.inbox.cluster();
                         let member = &*self.endpoint.name;
                         log_event(|| {
@@ -213,8 +215,8 @@ impl Incoming {
         uses_tls: bool,
     ) -> Result<IdentifiedSender, HandshakeFailure> {
         if uses_tls {
-            // The other side waits for this. If it sent the hello at once, it could miss the alert
-            // that its certificate is invalid.
+            // The other side waits for this empty frame. If it sent its hello at once, it could
+            // miss the TLS alert that rejects its certificate.
             write_frame(writer, &[]).await?;
             writer.flush().await?;
         }
@@ -222,12 +224,16 @@ impl Incoming {
         if !uses_tls {
             self.check_plain()?;
         }
+
         if first.starts_with(SEARCH_MAGIC) {
             let sender = SearchHello::decode(&first)?;
             let claimed = Peer::new(NodeId::default(), &sender.name, &sender.address);
-            certificate.map_or(Ok(()), |certificate| certificate.check_names(&claimed))?;
+            if let Some(certificate) = certificate {
+                certificate.check_names(&claimed)?;
+            }
             return Ok(IdentifiedSender::Search(sender));
         }
+
         let hello = Hello::decode(&first)?;
         let sender = self.check(hello, certificate).await?;
         if sender.hello.to != sender.own.node {
@@ -273,6 +279,7 @@ impl Incoming {
         let peers = peers.wait_for(Option::is_some).await.map_err(io::Error::other)?;
         let peers = peers.as_ref().ok_or_else(|| io::Error::other("the members are unknown"))?;
         let own = peers.own;
+
         if own.cluster.get() == 0 {
             return Err(HandshakeFailure::AbsentReceiver(format!(
                 "the node there ({}) is still searching for its cluster",
@@ -286,8 +293,9 @@ impl Incoming {
                 hello.from, hello.cluster, own.cluster
             ));
         }
-        // A member that was down may know only former ids, and greets them on the urgent lane. A
-        // member that has taken over the address of another one reaches itself.
+        // A hello for another id is accepted on the urgent lane, because a member that was down may
+        // know only the former ids. The exception is a hello from this member, which reaches itself
+        // after it has taken over the address of another member.
         if hello.to != own.node && (hello.lane == Lane::Bulk || hello.from == own.node) {
             let text = self.describe_wrong_receiver(&hello, own.node);
             return Err(HandshakeFailure::AbsentReceiver(text));
@@ -296,6 +304,7 @@ impl Incoming {
         if hello.from == own.node {
             return rejected(format!("the other side has the id of this member: {}", hello.from));
         }
+
         let known = peers.known.get(&hello.from);
         if let Some((known, certificate)) = known.zip(certificate) {
             certificate.check_names(&known.peer)?;
@@ -313,8 +322,8 @@ impl Incoming {
 
     /// Delivers the envelopes of a node until the connection ends.
     ///
-    /// This also ends if the check of the sender no longer applies, so that it is checked again
-    /// when it reconnects, and if a member opens another connection for the same lane.
+    /// The connection also ends if the member opens another one for the same lane, or if the check
+    /// of the sender no longer applies. The sender then reconnects, and is checked again.
     async fn serve(
         &self,
         sender: CheckedSender,
@@ -331,6 +340,7 @@ impl Incoming {
         } else if let Some(oldest) = self.unlisted.add(remote, current) {
             self.reject(oldest, "too many connections of nodes that are not members");
         }
+
         let name = sender.known.as_ref().map_or("", |known| &known.peer.name);
         let counters = self.endpoint.counters.lane(name, sender.hello.lane);
         let pings = PendingPings::default();
@@ -354,14 +364,17 @@ impl Incoming {
                 }
             }
         };
+
         let ended: io::Result<()> = tokio::select! {
             ended = deliver => ended,
             error = pings.send(&mut writer) => Err(error),
             error = wait_for_distrust(certificate) => {
-                return self.reject(remote, &error.to_string());
+                self.reject(remote, &error.to_string());
+                return;
             }
             error = self.wait_for_end_of_plain(), if self.listens_with_tls && !uses_tls => {
-                return self.reject(remote, &error.to_string());
+                self.reject(remote, &error.to_string());
+                return;
             }
             () = self.endpoint.wait_for_change_of(&sender) => return,
             () = self.wait_for_halt() => return,
@@ -393,7 +406,7 @@ impl Incoming {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
                     self.close(reader.into_input().unsplit(writer), remote, error.into()).await;
                 }
-                // If the message is lost, the node sends the next one soon.
+                // Other failures need no report: the sender soon sends its next message.
                 _ => {}
             }
         };

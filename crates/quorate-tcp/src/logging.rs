@@ -21,7 +21,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 ///
 /// The subscriber is code of the application. Its panic must not end a task of the transport.
 pub(crate) fn log_event(event: impl FnOnce()) {
-    drop(catch_unwind(AssertUnwindSafe(event)));
+    let _ = catch_unwind(AssertUnwindSafe(event));
 }
 
 /// Limits an event that strangers can cause to ten in a minute, so that they cannot fill the log.
@@ -73,24 +73,33 @@ impl LoggedReasons {
 /// A reason is logged once, and again only after it has not occurred for [`LOG_INTERVAL`].
 #[derive(Debug, Default)]
 pub(crate) struct RecentReasons {
-    /// Each reason with its last occurrence, the newest first.
-    logged: Mutex<VecDeque<(String, Instant)>>,
+    /// The reason that has occurred last is the first.
+    logged: Mutex<VecDeque<RecentReason>>,
     limit: LogRateLimit,
 }
 
+#[derive(Debug)]
+struct RecentReason {
+    text: String,
+    occurred_at: Instant,
+}
+
 impl RecentReasons {
-    /// Notes a failure, and returns whether it is new, and within the [`LogRateLimit`].
+    /// Records a failure. Returns true if its reason is new and the [`LogRateLimit`] allows it.
     pub(crate) fn allows_event(&self, reason: &str) -> bool {
         let now = Instant::now();
         let mut logged = self.logged.lock();
-        logged.retain(|(_, at)| now < *at + LOG_INTERVAL);
-        let known = logged.iter().position(|(it, _)| it == reason).and_then(|at| logged.remove(at));
+        logged.retain(|recent| now < recent.occurred_at + LOG_INTERVAL);
+        let known = logged.iter().position(|recent| recent.text == reason);
+        if let Some(position) = known {
+            logged.remove(position);
+        }
         let is_new = known.is_none();
         if is_new && !self.limit.allows_event() {
             return false;
         }
         logged.truncate(MAX_RECENT_REASONS - 1);
-        logged.push_front((reason.to_owned(), now));
+        logged.push_front(RecentReason { text: reason.to_owned(), occurred_at: now });
         is_new
     }
 }
@@ -115,7 +124,7 @@ mod tests {
         let reasons = RecentReasons::default();
         let mut counts = Vec::new();
         for pause in [40, 40, 40, 60, 0] {
-            counts.push((0..12).filter(|it| reasons.allows_event(&it.to_string())).count());
+            counts.push((0..12).filter(|number| reasons.allows_event(&number.to_string())).count());
             tokio::time::advance(Duration::from_secs(pause)).await;
         }
         assert_eq!(counts, [10, 0, 2, 0, 10]);

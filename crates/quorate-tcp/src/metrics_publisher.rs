@@ -23,42 +23,67 @@ const METADATA: Metadata<'static> =
 /// The lanes, and the values of their label.
 const LANES: [(Lane, &str); 2] = [(Lane::Urgent, "urgent"), (Lane::Bulk, "bulk")];
 
-/// A counter of a lane: its name, its description and its value.
-type LaneCounter = (&'static str, &'static str, fn(&LaneCounters) -> &AtomicU64);
+#[derive(Clone, Copy)]
+struct Metric {
+    name: &'static str,
+    description: &'static str,
+}
 
-const CONNECTIONS: (&str, &str) =
-    ("quorate_tcp_connections", "open connections to other members: one for each member and lane");
+/// A metric that exists for each member and lane.
+struct LaneCounter {
+    metric: Metric,
+    value: fn(&LaneCounters) -> &AtomicU64,
+}
+
+const CONNECTIONS: Metric = Metric {
+    name: "quorate_tcp_connections",
+    description: "open connections to other members: one for each member and lane",
+};
 const LANE_COUNTERS: [LaneCounter; 3] = [
-    ("quorate_tcp_sent_bytes_total", "size of the sent envelopes", |lane| &lane.sent_bytes),
-    ("quorate_tcp_received_bytes_total", "size of the received envelopes", |it| &it.received_bytes),
-    (
-        "quorate_tcp_dropped_envelopes_total",
-        "envelopes that were dropped because the queue was full or there was no connection",
-        |lane| &lane.dropped_envelopes,
-    ),
+    LaneCounter { metric: SENT, value: |lane| &lane.sent_bytes },
+    LaneCounter { metric: RECEIVED, value: |lane| &lane.received_bytes },
+    LaneCounter { metric: DROPPED, value: |lane| &lane.dropped_envelopes },
 ];
-const ROUND_TRIP: (&str, &str) =
-    ("quorate_tcp_round_trip_seconds", "longest round trip of the urgent lane in each second");
-const REJECTED: (&str, &str) =
-    ("quorate_tcp_rejected_connections_total", "incoming connections that were rejected");
-const CLIENTS: (&str, &str) = ("quorate_tcp_client_connections", "connected clients");
-const REJECTED_CLIENTS: (&str, &str) =
-    ("quorate_tcp_rejected_clients_total", "connections of clients that were rejected");
-const EXPIRY: (&str, &str) = (
-    "quorate_tcp_certificate_expiry_seconds",
-    "time until the first certificate in a file expires; negative after that",
-);
+const SENT: Metric =
+    Metric { name: "quorate_tcp_sent_bytes_total", description: "size of the sent envelopes" };
+const RECEIVED: Metric = Metric {
+    name: "quorate_tcp_received_bytes_total",
+    description: "size of the received envelopes",
+};
+const DROPPED: Metric = Metric {
+    name: "quorate_tcp_dropped_envelopes_total",
+    description: "envelopes that were dropped because the queue was full or there was no \
+                  connection",
+};
+const ROUND_TRIP: Metric = Metric {
+    name: "quorate_tcp_round_trip_seconds",
+    description: "longest round trip of the urgent lane in each second",
+};
+const REJECTED: Metric = Metric {
+    name: "quorate_tcp_rejected_connections_total",
+    description: "incoming connections that were rejected",
+};
+const CLIENTS: Metric =
+    Metric { name: "quorate_tcp_client_connections", description: "connected clients" };
+const REJECTED_CLIENTS: Metric = Metric {
+    name: "quorate_tcp_rejected_clients_total",
+    description: "connections of clients that were rejected",
+};
+const EXPIRY: Metric = Metric {
+    name: "quorate_tcp_certificate_expiry_seconds",
+    description: "time until the first certificate in a file expires; negative after that",
+};
 
 /// Publishes the time until a certificate of a file expires. The times are seconds since 1970.
 pub(crate) fn publish_expiry(file: &Path, not_after: u64, now: u64) {
     let seconds = |time| Duration::from_secs(time).as_secs_f64();
     let publish = || {
-        metrics::describe_gauge!(EXPIRY.0, EXPIRY.1);
-        let gauge = metrics::gauge!(EXPIRY.0, "file" => file.display().to_string());
+        metrics::describe_gauge!(EXPIRY.name, EXPIRY.description);
+        let gauge = metrics::gauge!(EXPIRY.name, "file" => file.display().to_string());
         gauge.set(seconds(not_after) - seconds(now));
     };
-    // The recorder belongs to the application.
-    drop(catch_unwind(AssertUnwindSafe(publish)));
+    // The recorder belongs to the application, and its panic must not end the calling task.
+    let _ = catch_unwind(AssertUnwindSafe(publish));
 }
 
 /// Publishes the metrics of a transport. Dropping the publisher publishes them for the last time.
@@ -92,7 +117,7 @@ impl MetricsPublisher {
         catch_unwind(AssertUnwindSafe(publish)).is_ok()
     }
 
-    /// Ends the gauges of the former cluster, if the node has founded or joined one.
+    /// Sets the gauges of the former cluster to 0, if the node has founded or joined a cluster.
     fn follow_cluster(&mut self, recorder: &dyn Recorder) {
         let current = self.endpoint.inbox.cluster();
         if current == self.cluster {
@@ -100,7 +125,7 @@ impl MetricsPublisher {
         }
         for (_, lane_name) in LANES {
             let labels = [self.labels(), vec![Label::new("lane", lane_name)]].concat();
-            recorder.register_gauge(&Key::from_parts(CONNECTIONS.0, labels), &METADATA).set(0);
+            recorder.register_gauge(&Key::from_parts(CONNECTIONS.name, labels), &METADATA).set(0);
         }
         self.cluster = current;
     }
@@ -113,7 +138,7 @@ impl MetricsPublisher {
     /// Registers each metric again, so that it reaches a recorder that was installed late.
     fn publish_to(&self, recorder: &dyn Recorder) {
         let labels = self.labels();
-        let count = |name: &'static str, description: &'static str, labels, value: &AtomicU64| {
+        let count = |Metric { name, description }, labels, value: &AtomicU64| {
             recorder.describe_counter(name.into(), None, description.into());
             let counter = recorder.register_counter(&Key::from_parts(name, labels), &METADATA);
             counter.increment(value.swap(0, Ordering::Relaxed));
@@ -129,23 +154,29 @@ impl MetricsPublisher {
         for (lane, lane_name) in LANES {
             let labels = [&*labels, &[Label::new("lane", lane_name)]].concat();
             let mut connections = 0;
-            for ((peer, _), counters) in current.iter().filter(|(key, _)| key.1 == lane) {
+            for ((peer, _), counters) in current.iter().filter(|((_, other), _)| *other == lane) {
                 connections += counters.connections.load(Ordering::Relaxed);
                 let labels = [&*labels, &[Label::new("peer", peer.clone())]].concat();
-                for (name, description, value) in LANE_COUNTERS {
-                    count(name, description, labels.clone(), value(counters));
+                for LaneCounter { metric, value } in LANE_COUNTERS {
+                    count(metric, labels.clone(), value(counters));
                 }
                 let Some(round_trip) = counters.round_trip.lock().take() else { continue };
-                recorder.describe_histogram(ROUND_TRIP.0.into(), None, ROUND_TRIP.1.into());
-                let key = Key::from_parts(ROUND_TRIP.0, labels);
+                recorder.describe_histogram(
+                    ROUND_TRIP.name.into(),
+                    None,
+                    ROUND_TRIP.description.into(),
+                );
+                let key = Key::from_parts(ROUND_TRIP.name, labels);
                 recorder.register_histogram(&key, &METADATA).record(round_trip);
             }
-            // This is a sum, because a gauge of a former member would stay in the recorder as 0.
-            recorder.describe_gauge(CONNECTIONS.0.into(), None, CONNECTIONS.1.into());
-            let gauge = recorder.register_gauge(&Key::from_parts(CONNECTIONS.0, labels), &METADATA);
+            // One gauge counts the connections to all members. With a gauge for each member, those
+            // of former members would stay in the recorder.
+            recorder.describe_gauge(CONNECTIONS.name.into(), None, CONNECTIONS.description.into());
+            let gauge =
+                recorder.register_gauge(&Key::from_parts(CONNECTIONS.name, labels), &METADATA);
             gauge.set(u32::try_from(connections).unwrap_or(u32::MAX));
         }
-        count(REJECTED.0, REJECTED.1, labels, rejected_connections);
+        count(REJECTED, labels, rejected_connections);
     }
 }
 
@@ -178,17 +209,17 @@ impl ClientMetricsPublisher {
     /// Returns false if the recorder, which belongs to the application, has panicked.
     fn publish(&mut self) -> bool {
         let publish = || {
-            metrics::describe_gauge!(CLIENTS.0, CLIENTS.1);
-            metrics::describe_counter!(REJECTED_CLIENTS.0, REJECTED_CLIENTS.1);
+            metrics::describe_gauge!(CLIENTS.name, CLIENTS.description);
+            metrics::describe_counter!(REJECTED_CLIENTS.name, REJECTED_CLIENTS.description);
             let current = self.port.cluster();
             if current != self.cluster && current.get() != 0 {
-                metrics::gauge!(CLIENTS.0, self.labels()).set(0);
+                metrics::gauge!(CLIENTS.name, self.labels()).set(0);
                 self.cluster = current;
             }
             let connections = u32::try_from(self.port.connections()).unwrap_or(u32::MAX);
-            metrics::gauge!(CLIENTS.0, self.labels()).set(connections);
+            metrics::gauge!(CLIENTS.name, self.labels()).set(connections);
             let rejected = self.port.rejected.swap(0, Ordering::Relaxed);
-            metrics::counter!(REJECTED_CLIENTS.0, self.labels()).increment(rejected);
+            metrics::counter!(REJECTED_CLIENTS.name, self.labels()).increment(rejected);
         };
         catch_unwind(AssertUnwindSafe(publish)).is_ok()
     }
@@ -243,7 +274,8 @@ mod tests {
         // The member leaves.
         lane.sent_bytes.fetch_add(1, Ordering::Relaxed);
         endpoint.counters.rejected_connections.fetch_add(3, Ordering::Relaxed);
-        drop((connection, lane));
+        drop(connection);
+        drop(lane);
         drop(publisher);
         assert_published("connections", "0");
         assert_published("sent_bytes_total", "10");
@@ -276,17 +308,19 @@ mod tests {
         let page = include_str!("../../../docs/reference/metrics.md");
         let rows: Vec<&str> =
             page.lines().filter(|line| line.starts_with("| `quorate_tcp_")).collect();
-        let counters = LANE_COUNTERS.map(|(name, description, _)| (name, "counter", description));
-        let metrics =
-            [(CONNECTIONS.0, "gauge", CONNECTIONS.1)].into_iter().chain(counters).chain([
-                (ROUND_TRIP.0, "histogram", ROUND_TRIP.1),
-                (REJECTED.0, "counter", REJECTED.1),
-                (CLIENTS.0, "gauge", CLIENTS.1),
-                (REJECTED_CLIENTS.0, "counter", REJECTED_CLIENTS.1),
-                (EXPIRY.0, "gauge", EXPIRY.1),
-            ]);
-        let expected: Vec<String> =
-            metrics.map(|(name, kind, text)| format!("| `{name}` | {kind} | {text} |")).collect();
+        let counters = LANE_COUNTERS.map(|counter| (counter.metric, "counter"));
+        let metrics = [(CONNECTIONS, "gauge")].into_iter().chain(counters).chain([
+            (ROUND_TRIP, "histogram"),
+            (REJECTED, "counter"),
+            (CLIENTS, "gauge"),
+            (REJECTED_CLIENTS, "counter"),
+            (EXPIRY, "gauge"),
+        ]);
+        let expected: Vec<String> = metrics
+            .map(|(Metric { name, description }, kind)| {
+                format!("| `{name}` | {kind} | {description} |")
+            })
+            .collect();
         assert_eq!(rows, expected);
     }
 }

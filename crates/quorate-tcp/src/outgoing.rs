@@ -21,8 +21,8 @@ use crate::tls::wait_for_distrust;
 /// The pause before connecting again. It doubles with each attempt, up to `MAX_PAUSE`.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// The limit of the pause after a rejection, which costs both sides a handshake. The address of a
-/// replica that has gone often belongs to a new one.
+/// The limit of the pause after a rejection. It is longer, because each rejection costs both sides
+/// a handshake. Rejections are common when a new replica has the address of one that has gone.
 const MAX_REJECTED_PAUSE: Duration = Duration::from_secs(8);
 
 /// The pauses between the attempts to connect.
@@ -48,8 +48,9 @@ impl Backoff {
 
     /// Returns the pause after the loss of a connection that has lasted for `age`.
     ///
-    /// There is none, because only the next attempt shows a crash. But two copies of a member end
-    /// each other's connections, so every second one of successive short connections has a pause.
+    /// The pause is usually zero, because only the next attempt shows whether the member has
+    /// crashed. But two copies of a member end each other's connections again and again, so in a
+    /// series of short connections, every second loss is followed by a pause.
     fn pause_after_loss(&mut self, age: Duration) -> Duration {
         if age >= MAX_PAUSE * 2 {
             *self = Self::default();
@@ -92,7 +93,7 @@ impl Outgoing {
                     Ok(()) => return,
                     Err(error) if is_rejection(&error) => self.log_failure(&error),
                     // The other member has restarted, or the network has failed. The next
-                    // attempt shows whether this is worth an event.
+                    // attempt shows whether the loss is worth a log event.
                     Err(_) => pause = Some(backoff.pause_after_loss(began.elapsed())),
                 }
             } else if let Some(at) = ended_at.filter(|_| backoff.is_refused && is_urgent)
@@ -100,15 +101,18 @@ impl Outgoing {
             {
                 self.endpoint.inbox.report_gone(self.known.peer.id, at);
             }
+
             // The log entries are in the bulk lane, so only its loss matters to the node.
             if !is_lost && !is_urgent {
                 self.endpoint.inbox.report_unreachable(self.known.peer.id);
             }
             is_lost = true;
+
             let pause = pause.unwrap_or_else(|| backoff.next_pause());
             tokio::select! {
                 biased;
-                // The member has started. The reply to its first envelope must not be discarded.
+                // The member has connected to this node, so it runs again. End the pause, which
+                // would discard the reply to its first envelope.
                 _ = has_connected.changed() => {}
                 // Envelopes from before the next attempt would be outdated.
                 is_open = self.queue.discard_for(pause) => {
@@ -123,7 +127,8 @@ impl Outgoing {
     /// Finds the addresses of the member anew, because it may have moved, and tries all of them.
     async fn connect(&mut self, backoff: &mut Backoff) -> Option<DialedConnection> {
         let known = Arc::clone(&self.known);
-        let mut is_refused = None;
+        let mut has_tried = false;
+        let mut are_all_refused = true;
         for (part, host) in known.parts() {
             for target in known.targets(part, host).await {
                 let mut other_receiver = None;
@@ -131,12 +136,13 @@ impl Outgoing {
                     Ok(connection) => return Some(connection),
                     Err(error) => {
                         backoff.is_rejected = is_rejection(&error);
-                        is_refused = Some(is_refused != Some(false) && is_refusal(&error));
+                        has_tried = true;
+                        are_all_refused &= is_refusal(&error);
                         self.log_failure(&error);
                     }
                 }
-                // The node there may have replaced the member, and then must receive the hellos of
-                // this one. So the lane spends its pause on this connection.
+                // Another node has accepted the connection. It may have replaced the member, and
+                // then needs the hellos of this node. So the lane sends to it for up to one pause.
                 if let Some(connection) = other_receiver
                     && timeout(MAX_PAUSE, self.send(connection)).await.is_err()
                 {
@@ -144,7 +150,7 @@ impl Outgoing {
                 }
             }
         }
-        backoff.is_refused = is_refused == Some(true);
+        backoff.is_refused = has_tried && are_all_refused;
         // If no name was resolved, nothing has recorded the failure yet.
         known.outage.lock().lanes.insert(self.lane);
         None
@@ -170,7 +176,8 @@ impl Outgoing {
         let (ping, pings) = mpsc::channel(MAX_PENDING_PINGS);
         let watch = async {
             loop {
-                // The frame that has ended the handshake is the first ping.
+                // The frame that has ended the handshake is the first ping. If the channel is full,
+                // enough pongs are waiting already.
                 let _ = ping.try_send(());
                 check_accepted(&reader.next().await?)?;
             }
@@ -209,7 +216,7 @@ impl Outgoing {
         });
     }
 
-    /// Logs the connection if it ends an outage, which needs both lanes.
+    /// Logs the end of an outage, once the last failed lane has connected again.
     fn log_connection(&self) {
         let mut outage = self.known.outage.lock();
         let has_failed = outage.lanes.remove(&self.lane);
@@ -266,7 +273,7 @@ mod tests {
         let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = listen().await;
         let next = listen().await;
-        let [first, second] = [&silent, &next].map(|it| it.local_addr().unwrap());
+        let [first, second] = [&silent, &next].map(|listener| listener.local_addr().unwrap());
         let peer = peer(2, &format!("{first},{second}"));
         let known = Arc::new(KnownPeer::new(peer, &crate::resolver::system_lookup()));
         let _sender = start_lane(&known);
@@ -304,9 +311,13 @@ mod tests {
 
     #[test]
     fn the_first_attempt_after_a_loss_is_immediate_however_long_the_member_was_missing() {
-        for (failures, age) in (0..10).flat_map(|it| [(it, MIN_PAUSE), (it, MAX_PAUSE * 2)]) {
+        for (failures, age) in
+            (0..10).flat_map(|count| [(count, MIN_PAUSE), (count, MAX_PAUSE * 2)])
+        {
             let mut backoff = Backoff::default();
-            (0..failures).for_each(|_| _ = backoff.next_pause());
+            for _ in 0..failures {
+                backoff.next_pause();
+            }
             assert_eq!(backoff.pause_after_loss(age), Duration::ZERO, "{failures}, {age:?}");
         }
     }
@@ -325,7 +336,7 @@ mod tests {
     async fn an_idle_connection_stays_open() {
         let [(input, writer), (other_input, mut other_output)] =
             <[_; 2]>::from(tokio::io::duplex(100))
-                .map(|it| split(Box::new(it) as Box<dyn Connection>));
+                .map(|side| split(Box::new(side) as Box<dyn Connection>));
         let (_sender, queue) = queue(1_000, &Arc::default());
         let endpoint = Arc::new(endpoint(NodeId::new(1)));
         let own = endpoint.own_ids();

@@ -1,6 +1,6 @@
 //! Resolves the name of a host, although the name server may be slow or dead.
 //!
-//! A lookup has no time limit, because the system has its own ones: it asks the second name server
+//! A lookup has no time limit, because the system has its own: it asks the second name server
 //! only after the first one has been silent for five seconds. Callers do not wait that long. They
 //! continue with the last known addresses, and a later call receives the result.
 
@@ -110,7 +110,10 @@ impl HostResolver {
 
     /// Returns the IP address of the host, or the result of the last successful lookup.
     pub(crate) fn known_addresses(&self) -> Vec<SocketAddr> {
-        self.host.parse().map_or_else(|_| self.state.borrow().addresses.clone(), |it| vec![it])
+        match self.host.parse() {
+            Ok(address) => vec![address],
+            Err(_) => self.state.borrow().addresses.clone(),
+        }
     }
 
     /// Returns why no address is known.
@@ -126,11 +129,12 @@ impl HostResolver {
         }
         self.start_lookup();
         let is_slow = timeout(LOOKUP_WAIT, self.wait_for_lookup()).await.is_err();
-        // Each notification ends the wait of the other callers, so this sends none.
+        // The closure returns false, because a notification would end the wait of other callers.
         self.state.send_if_modified(|state| {
             state.is_slow |= is_slow && state.is_running;
             false
         });
+
         let LookupState { addresses, failure, was_fast, .. } = self.state.borrow().clone();
         let slow = || format!("no response within {LOOKUP_WAIT:?}: the lookup continues");
         let Some(reason) = failure.or_else(|| is_slow.then(slow)) else {
@@ -150,7 +154,9 @@ impl HostResolver {
 
     /// Starts a lookup, unless one is running already.
     fn start_lookup(&self) {
-        if !self.state.send_if_modified(|state| !std::mem::replace(&mut state.is_running, true)) {
+        let was_idle =
+            self.state.send_if_modified(|state| !std::mem::replace(&mut state.is_running, true));
+        if !was_idle {
             return;
         }
         let host = self.host.clone();

@@ -50,8 +50,11 @@ pub fn with_runtime<T>(runtime: &Handle, create: impl FnOnce() -> T) -> T {
     }
 
     let context = runtime.enter();
-    // Without timers, this panics. Otherwise, only the tasks would, and go unnoticed.
-    drop((tokio::time::interval(Duration::from_secs(1)), context));
+    // Creating a timer panics if the runtime has no timers. Without this check, only the spawned
+    // tasks would panic, and the caller would not notice.
+    let _ = tokio::time::interval(Duration::from_secs(1));
+    drop(context);
+
     let _restore = Restore(HOST_RUNTIME.replace(Some(runtime.clone())));
     create()
 }
@@ -98,14 +101,18 @@ impl SharedRuntime {
     fn get(&mut self, process: u32) -> io::Result<Arc<DedicatedRuntime>> {
         match self.runtime.upgrade() {
             Some(runtime) if self.process == process => Ok(runtime),
-            // A new runtime would be no safer: the lost threads may hold any lock.
+            // A fork has none of the threads of its parent. A new runtime would be no safer,
+            // because those threads may have held any lock at the time of the fork.
             Some(_) => Err(io::Error::other(format!(
                 "this process is a fork of process {}, which had clients: fork before the first \
                  connect, or start the child with exec",
                 self.process
             ))),
-            None => DedicatedRuntime::start()
-                .inspect(|runtime| *self = Self { runtime: Arc::downgrade(runtime), process }),
+            None => {
+                let runtime = DedicatedRuntime::start()?;
+                *self = Self { runtime: Arc::downgrade(&runtime), process };
+                Ok(runtime)
+            }
         }
     }
 }
@@ -122,8 +129,11 @@ impl DedicatedRuntime {
 
 impl Drop for DedicatedRuntime {
     fn drop(&mut self) {
-        // `drop` would panic on a thread of a runtime. All tasks have ended already.
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+        // Dropping a runtime blocks, and therefore panics on a thread of any runtime. There is
+        // nothing to wait for, because all tasks have ended already.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 

@@ -12,14 +12,14 @@ use tokio::task::AbortHandle;
 
 /// A task on a runtime. Dropping it drops its future at once, with all sockets in it.
 ///
-/// `AbortHandle::abort` alone only requests this. The runtime may be busy or already shut down, and
-/// then a closed node would keep its port.
+/// `AbortHandle::abort` alone only asks the runtime to drop the future. The runtime may be busy or
+/// already shut down, and then a closed node would keep its port.
 pub(crate) struct ScopedTask {
     future: SharedFuture,
     abort: AbortHandle,
 }
 
-/// The future of a task, which is empty while the task is polled and after its end.
+/// The slot for the future of a task. It is empty while the task is polled, and after its end.
 ///
 /// The lock is held during a poll, so [`ScopedTask::drop`] waits for its end. It is reentrant,
 /// because a task can drop itself: it calls the node, which may call the transport.

@@ -1,6 +1,6 @@
-//! Sends the messages with which nodes search for each other. They go to an address.
+//! Sends the messages with which nodes search for each other. Each goes to an address.
 //!
-//! Nodes send a few in each second, and only while they have no leader or a member is silent. So
+//! A node sends a few in each second, and only while it has no leader or a member is silent. So
 //! each message has its own short connection to each socket address.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -34,9 +34,9 @@ const MAX_RESOLVERS: usize = 128;
 /// Implements [`Transport::send_to`](quorate::Transport::send_to).
 pub(crate) struct SearchSender {
     endpoint: Arc<Endpoint>,
-    /// The least recently used one is the first.
+    /// The resolvers of recent hosts, the least recently used one first.
     resolvers: Mutex<VecDeque<Arc<HostResolver>>>,
-    /// The remote address of each connection, which is open as long as the value exists.
+    /// The remote address of each connection. A connection counts while its task holds the `Arc`.
     connections: Mutex<Vec<Weak<SocketTarget>>>,
     logged_rejections: RecentReasons,
     logged_failures: RecentReasons,
@@ -70,7 +70,8 @@ impl SearchSender {
             return; // the node is closed
         }
         if let Err(error) = check_addresses(&own, &address) {
-            return self.report_failure(&address, &error);
+            self.report_failure(&address, &error);
+            return;
         }
         let hello = SearchHello { name: self.endpoint.name.clone(), address: own }.encode();
         let message = AddressedMessage { is_list: address.contains(','), address, hello, content };
@@ -105,8 +106,10 @@ impl SearchSender {
         };
         let send = |remote: Arc<SocketTarget>| async move {
             let result = self.send_to_socket(&remote, part, message).await;
-            // Each socket address can be another node, so this does not wait for the others.
-            if let (Err(error), false) = (&result, message.is_list) {
+            // Each socket address can be another node, so each failure is reported on its own.
+            if !message.is_list
+                && let Err(error) = &result
+            {
                 self.report_failure(&message.address, error);
             }
             result
@@ -134,15 +137,18 @@ impl SearchSender {
         run_step("message to", remote, exchange).await
     }
 
-    /// Returns the resolver of `HOST:PORT`, unless it is new and all others are busy.
+    /// Returns the resolver of `HOST:PORT`, or `None` if the list is full of busy resolvers.
     ///
     /// A resolver stays while its lookup runs, so a dead name server blocks only a limited number
     /// of threads.
     fn resolver_for(&self, host: &str) -> Option<Arc<HostResolver>> {
         // The host of a member has one resolver, so that a failure is logged once.
         if let Some(peers) = &*self.endpoint.peers.borrow()
-            && let Some(shared) =
-                peers.known.values().flat_map(|it| &it.hosts).find(|it| it.host() == host)
+            && let Some(shared) = peers
+                .known
+                .values()
+                .flat_map(|known| &known.hosts)
+                .find(|resolver| resolver.host() == host)
         {
             return Some(Arc::clone(shared));
         }
@@ -150,7 +156,9 @@ impl SearchSender {
         let known = resolvers.iter().position(|resolver| resolver.host() == host);
         let known = known.and_then(|at| resolvers.remove(at));
         if resolvers.len() == MAX_RESOLVERS {
-            let is_idle = |it: &Arc<HostResolver>| Arc::strong_count(it) == 1 && !it.is_busy();
+            let is_idle = |resolver: &Arc<HostResolver>| {
+                Arc::strong_count(resolver) == 1 && !resolver.is_busy()
+            };
             let unused = resolvers.iter().position(is_idle)?;
             resolvers.remove(unused);
         }
@@ -163,12 +171,14 @@ impl SearchSender {
     fn reserve_connection(&self, remote: SocketTarget) -> Option<Arc<SocketTarget>> {
         let mut open = self.connections.lock();
         open.retain(|connection| connection.strong_count() > 0);
-        let to_remote = open.iter().filter_map(Weak::upgrade).filter(|it| **it == remote).count();
-        (open.len() < MAX_CONNECTIONS && to_remote < MAX_CONNECTIONS_PER_ADDRESS).then(|| {
-            let reserved = Arc::new(remote);
-            open.push(Arc::downgrade(&reserved));
-            reserved
-        })
+        let to_remote =
+            open.iter().filter_map(Weak::upgrade).filter(|target| **target == remote).count();
+        if open.len() >= MAX_CONNECTIONS || to_remote >= MAX_CONNECTIONS_PER_ADDRESS {
+            return None;
+        }
+        let reserved = Arc::new(remote);
+        open.push(Arc::downgrade(&reserved));
+        Some(reserved)
     }
 
     /// Logs a failure once while it lasts. Tells the node each time if a person must resolve it.
@@ -247,8 +257,9 @@ mod tests {
         let get = |number: usize| sender.resolver_for(&format!("m{number}.example:7000"));
         assert!(get(0).unwrap().resolve().await.is_stale);
         let first: Vec<_> =
-            (0..MAX_RESOLVERS).map(|it| Arc::downgrade(&get(it).unwrap())).collect();
-        drop((get(1), get(1_000)));
+            (0..MAX_RESOLVERS).map(|number| Arc::downgrade(&get(number).unwrap())).collect();
+        get(1);
+        get(1_000);
         let is_kept = [0, 1, 2, 3].map(|number| first[number].strong_count() > 0);
         assert_eq!(is_kept, [true, true, false, true]);
 

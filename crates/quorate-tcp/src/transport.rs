@@ -1,4 +1,13 @@
 //! The transport, which owns the port and the connections.
+//!
+//! The transport is a crate and not a feature of the library, so that other users have neither
+//! tokio nor a TLS library in their lock files and audits. It uses tokio, because with TLS a thread
+//! cannot wait for received data and for data to send at the same time. QUIC has lanes and TLS in
+//! one connection, but some networks block UDP.
+//!
+//! A connection carries envelopes in one direction. Two members that connect to each other at the
+//! same time therefore need no rule for which connection to keep. Dropping the transport closes its
+//! sockets without waiting for the runtime, so a member can open again at once.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -180,7 +189,7 @@ impl TcpTransport {
             #[cfg(feature = "metrics")]
             _metrics: ScopedTask::spawn(&self.runtime.handle, metrics),
         };
-        // The listeners were there, so this is the first call.
+        // This cannot fail: only the first call finds the listeners, and gets this far.
         let _ = self.started.set(started);
     }
 
@@ -231,8 +240,10 @@ impl Transport for TcpTransport {
             links.iter().map(|(id, link)| (*id, Arc::clone(&link.known))).collect();
         drop(links);
         endpoint.peers.send_replace(Some(PeerTable { own, known }));
-        // This waits for the tasks of the old links, which may call the node. So no lock is held.
-        // The node does not make them wait for this call, and this thread may be one of them.
+
+        // Dropping a link waits for the current polls of its tasks. A poll may call the node, which
+        // may call the transport, so no lock is held here. The node never blocks such a poll until
+        // this call returns. This thread may itself be polling one of the tasks: see `ScopedTask`.
         drop(replaced);
         drop(previous);
     }

@@ -158,10 +158,14 @@ impl Admin {
         let mut left = bytes;
         while left > 0 {
             let mut data = vec![0; usize::try_from(left).unwrap_or(DATA_BYTES).min(DATA_BYTES)];
-            backup.read_exact(&mut data).map_err(|it| Error::io("cannot read the backup", it))?;
+            backup
+                .read_exact(&mut data)
+                .map_err(|error| Error::io("cannot read the backup", error))?;
             left -= data.len() as u64;
-            // The node may have sent the reason why it has ended the link.
-            pipe.send(&Bytes::from(data)).map_err(|error| receive(&pipe).err().unwrap_or(error))?;
+            if let Err(error) = pipe.send(&Bytes::from(data)) {
+                // The node may have sent the reason why it has ended the link.
+                return Err(receive(&pipe).err().unwrap_or(error));
+            }
         }
         finish(&pipe)
     }
@@ -200,7 +204,10 @@ impl Admin {
         pipe.send(&ClientFrame::Administer { formats: FormatRange::SUPPORTED })?;
         self.connector.open(Link::new(link));
         match MemberFrame::decode(pipe.receive_bytes()?).map(|frame| frame.message) {
-            Ok(MemberMessage::Reply { .. }) => pipe.send(request).map(|()| pipe),
+            Ok(MemberMessage::Reply { .. }) => {
+                pipe.send(request)?;
+                Ok(pipe)
+            }
             Ok(MemberMessage::Refused(error)) => Err(error),
             _ => {
                 let text = "the peer is not the port of a member for clients";

@@ -1,4 +1,10 @@
 //! Shows and steers a running node: the [`Monitor`], and both ends of the link of an operator.
+//!
+//! Each request of an operator has a link of its own to one node, on the port for clients. An
+//! ordinary client needs a quorum to connect, and repeats a request on another member. But
+//! `status`, `backup` and `found` are needed most without a quorum, and a repeated `found` could
+//! begin a second cluster. Administration over HTTP would need its own login and TLS, which the
+//! port for clients already has.
 
 mod client;
 mod frame;
@@ -15,12 +21,13 @@ pub use self::overview::{ContenderSummary, LockSummary, Overview, QueueSummary, 
 use self::overview::{ScanLimits, scan};
 use self::server::AdminServer;
 pub use self::summary::{Alarm, MemberSummary, NodeSummary};
-use crate::admin::stopped::StateView;
+use crate::admin::view::StateView;
 use crate::api::{Call, Store, wait_ready};
+use crate::base::status::Status;
 use crate::client::ClientServer;
 pub use crate::coordination::ScheduleSummary;
 use crate::error::Result;
-use crate::node::{BlockingCall, Node, NodeRef, Status};
+use crate::node::{BlockingCall, Node, NodeRef};
 
 /// The size of the results that a request of an [`Admin`] may hold in memory.
 const MAX_RESULT_BYTES: usize = 32 << 20;
@@ -68,7 +75,7 @@ impl Monitor {
         BlockingCall::new(move || scan(&monitor, ScanLimits::BRIEF, &monitor.node.store()))
     }
 
-    /// Pins the state for a caller with the access of `store`.
+    /// Pins the current state. Queries on the view show only the locks that `store` may read.
     fn view(&self, store: &Store) -> Result<StateView> {
         let mut view = self.node.with_state(|core| StateView::new(core.machine()))??;
         view.readable = store.scope().readable();

@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use super::summary::{Alarm, NodeSummary};
 use super::{MAX_RESULT_BYTES, Monitor};
-use crate::admin::stopped::{LockEntry, ROW_BYTES, StateView, is_contender};
+use crate::admin::stopped::LockEntry;
+use crate::admin::view::{ROW_BYTES, StateView, is_contender};
 use crate::api::Store;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
@@ -24,7 +25,7 @@ use crate::state_machine::reserved::{ReservedKey, ReservedKind};
 /// The number of keys that a scan takes from the index at a time.
 const CHUNK_KEYS: usize = 256;
 
-/// What a queue counts among the keys, however many jobs it has.
+/// The number of keys that a queue counts toward the limit of a scan, however many jobs it has.
 const QUEUE_KEYS: usize = 25;
 
 /// What runs in a cluster: see [`Monitor::overview`].
@@ -119,7 +120,7 @@ impl_encode!(struct ContenderSummary { member, client, lease, token });
 impl_encode!(struct QueueSummary { scope, name, delayed, ready, claimed, dead, oldest });
 impl_encode!(struct ShardsSummary { name, count, workers });
 
-/// What a scan may still spend.
+/// The number of keys that a scan may still examine, and the bytes that it may still copy.
 #[derive(Clone, Copy)]
 pub(super) struct ScanLimits {
     keys: usize,
@@ -136,34 +137,46 @@ impl ScanLimits {
 
 /// Returns the overview of the keys that `store` may read.
 pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Result<Overview> {
-    let mut node = NodeSummary::new(monitor)?;
+    let mut summary = NodeSummary::new(monitor)?;
     let view = monitor.view(store)?;
     let now = monitor.node.lease_clock()?;
-    let (items, queues, omitted) = Default::default();
-    let mut scan = KeyScan { view: &view, now, limits, items, queues, omitted };
+
+    let mut scan = KeyScan {
+        view: &view,
+        now,
+        limits,
+        items: Vec::new(),
+        queues: Vec::new(),
+        omitted: Vec::new(),
+    };
     let unscoped = KeyRange::prefix(RESERVED_MARKER);
     let after = KeyRange::starting_at(unscoped.end().expect("the marker ends with a slash"));
     for part in [unscoped, (..RESERVED_MARKER).into(), after] {
-        RangeSet::of(&part)
-            .intersection(&view.readable)
-            .ranges()
-            .try_for_each(|it| scan.read(&it))?;
+        let readable = RangeSet::of(&part).intersection(&view.readable);
+        for range in readable.ranges() {
+            scan.read(&range)?;
+        }
     }
+
     let KeyScan { items, queues, mut omitted, .. } = scan;
-    let (others, contenders) = items.into_iter().partition(is_listed);
-    let others = view.load_values(others).unwrap_or_else(|error| {
-        omitted.push(format!("all schedules and shards: {error}"));
-        Vec::new()
-    });
+    let (others, contenders) = items.into_iter().partition(is_schedule_or_shard);
+    let others = match view.load_values(others) {
+        Ok(loaded) => loaded,
+        Err(error) => {
+            omitted.push(format!("all schedules and shards: {error}"));
+            Vec::new()
+        }
+    };
     let locks =
         group_locks(&view.list_locks(contenders, &|leases| monitor.node.clients_of(leases)));
     let (schedules, shards) = schedules_and_shards(&others);
-    node.alarms.extend(queues.iter().filter(|queue| queue.dead > 0).take(5).map(|queue| {
+
+    summary.alarms.extend(queues.iter().filter(|queue| queue.dead > 0).take(5).map(|queue| {
         let QueueSummary { scope, name, dead, .. } = queue;
         let remedy = "read their errors with `quorate queues list`, and retry or delete them";
         Alarm::new(format!("the queue \"{scope}{name}\" has dead jobs: {dead}"), remedy)
     }));
-    Ok(Overview { node, locks, queues, schedules, shards, omitted })
+    Ok(Overview { node: summary, locks, queues, schedules, shards, omitted })
 }
 
 struct KeyScan<'a> {
@@ -191,8 +204,9 @@ impl KeyScan<'_> {
         Ok(())
     }
 
+    /// Records that the scan ends at the key `last`, and discards the items of its lock or shards.
     fn give_up_at(&mut self, last: &[u8]) {
-        // With a part of its keys, a lock could show a waiter as its holder.
+        // If only some keys of a lock were listed, a waiter could appear as its holder.
         let cut = directory_of(last);
         self.items.retain(|kv| directory_of(kv.key()) != cut);
         let scopes = if last.starts_with(RESERVED_MARKER) { ", and all scopes" } else { "" };
@@ -212,10 +226,12 @@ impl KeyScan<'_> {
                 if self.view.readable.covers(&KeyRange::prefix(directory)) {
                     self.add_queue(directory)?;
                 }
+                // Continue after the jobs of the queue.
                 return Ok(Some([directory, &[u8::MAX]].concat().max(kv.key().to_vec()).into()));
             }
-            if is_listed(kv) || is_contender(kv) {
-                let item = if is_listed(kv) { kv.clone() } else { kv.clone().without_value() };
+            if is_schedule_or_shard(kv) || is_contender(kv) {
+                let item =
+                    if is_schedule_or_shard(kv) { kv.clone() } else { kv.clone().without_value() };
                 self.spend(0, item.key().len() + item.value_len() + ROW_BYTES);
                 self.items.push(item);
             }
@@ -223,9 +239,11 @@ impl KeyScan<'_> {
                 return Ok(Some(Bytes::copy_from_slice(kv.key())));
             }
         }
+
         let Some(last) = chunk.last().map(KeyValue::key) else { return Ok(None) };
         let directory = parent(last);
-        // The reserved keys of a scope follow all its text keys.
+        // If the chunk had only ordinary keys of one directory, the scan may skip to the reserved
+        // keys of that directory. These sort after all its text keys.
         let reserved = [directory, &[u8::MAX]].concat();
         let is_large = chunk.len() == CHUNK_KEYS
             && self.items.len() == found
@@ -254,6 +272,7 @@ impl KeyScan<'_> {
         });
         let names = directory.len() + oldest.as_ref().map_or(0, |(id, _)| id.len());
         self.spend(QUEUE_KEYS, names + ROW_BYTES);
+
         let key = ReservedKey::parse(directory).expect("it is the directory of a queue");
         let queue = QueueSummary {
             scope: text(key.scope),
@@ -271,12 +290,13 @@ impl KeyScan<'_> {
 
 /// Returns a key up to its last slash.
 fn parent(key: &[u8]) -> &[u8] {
-    &key[..key.iter().rposition(|it| *it == b'/').map_or(0, |at| at + 1)]
+    &key[..key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)]
 }
 
 /// Returns the prefix that a key shares with the other keys of its lock or its shards.
 fn directory_of(key: &[u8]) -> &[u8] {
-    ReservedKey::parse(key).map_or_else(|| parent(key), |it| &key[..key.len() - it.rest.len()])
+    ReservedKey::parse(key)
+        .map_or_else(|| parent(key), |parsed| &key[..key.len() - parsed.rest.len()])
 }
 
 /// Returns the start of a key in quotation marks.
@@ -285,7 +305,7 @@ fn show(key: &[u8]) -> String {
 }
 
 /// Returns whether a key is a schedule, or the count or an owner of shards.
-fn is_listed(kv: &KeyValue) -> bool {
+fn is_schedule_or_shard(kv: &KeyValue) -> bool {
     ReservedKey::parse(kv.key()).is_some_and(|key| match key.kind {
         ReservedKind::Schedule => true,
         ReservedKind::Shards => key.rest == b"count" || key.rest.starts_with(b"owners/"),
@@ -305,8 +325,8 @@ fn group_locks(entries: &[LockEntry]) -> Vec<LockSummary> {
     let summarize = |entries: &[LockEntry]| LockSummary {
         name: text(&entries[0].name),
         kind: entries[0].kind.to_string(),
-        holders: entries.iter().filter(|it| it.is_holder).map(describe).collect(),
-        waiters: entries.iter().filter(|it| !it.is_holder).map(describe).collect(),
+        holders: entries.iter().filter(|entry| entry.is_holder).map(describe).collect(),
+        waiters: entries.iter().filter(|entry| !entry.is_holder).map(describe).collect(),
     };
     locks.map(summarize).collect()
 }
@@ -329,7 +349,9 @@ fn schedules_and_shards(kvs: &[KeyValue]) -> (Vec<ScheduleSummary>, Vec<ShardsSu
     }
     schedules.sort_by(|a, b| a.name.cmp(&b.name));
     let named = |(name, mut set): (String, ShardsSummary)| {
-        set.workers.values_mut().for_each(|shards| shards.sort_unstable());
+        for shards in set.workers.values_mut() {
+            shards.sort_unstable();
+        }
         ShardsSummary { name, ..set }
     };
     (schedules, sets.into_iter().map(named).collect())

@@ -22,7 +22,8 @@ use crate::transport::Lane;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A transport ends a link after ten times this without traffic.
+/// The election timeout that the link reports. A transport ends a link that has had no traffic for
+/// ten of these periods.
 const LINK_PERIOD: Duration = Duration::from_secs(6);
 
 /// The side of a link, and how long its thread waits.
@@ -36,8 +37,11 @@ pub(super) enum PipeSide {
 
 struct PipeState {
     stream: LinkStream,
+    /// Wakes the task of the transport.
     waker: Option<Waker>,
+    /// When the last bytes have arrived.
     received_at: Instant,
+    /// Whether the next output must contain a ping, or the answer to one.
     must_ping: bool,
     /// Whether the thread has dropped its [`Pipe`].
     is_finished: bool,
@@ -60,13 +64,19 @@ pub(super) struct PipeLink {
     clock: MonotonicClock,
     side: PipeSide,
     max_frame_bytes: usize,
-    /// The thread of a node. It starts when it is first polled.
+    /// On a node, the thread that runs the request. It starts when the link is first polled.
     pub(super) work: Option<BlockingCall<()>>,
 }
 
 pub(super) fn pipe(stream: LinkStream, side: PipeSide, max_frame_bytes: usize) -> (Pipe, PipeLink) {
-    let (waker, received_at, must_ping, is_finished, failure) = Default::default();
-    let state = PipeState { stream, waker, received_at, must_ping, is_finished, failure };
+    let state = PipeState {
+        stream,
+        waker: None,
+        received_at: Instant::default(),
+        must_ping: false,
+        is_finished: false,
+        failure: None,
+    };
     let state = Arc::new(Mutex::new(state));
     let clock = MonotonicClock::start();
     let (signal, changed) = channel::bounded(1);
@@ -77,9 +87,12 @@ pub(super) fn pipe(stream: LinkStream, side: PipeSide, max_frame_bytes: usize) -
 impl Pipe {
     /// Sends a frame, after the earlier ones have left.
     pub(super) fn send(&self, frame: &impl Encode) -> Result<()> {
-        self.wait(|it| {
-            (it.failure.is_none() && it.stream.has_room())
-                .then(|| it.stream.send(Lane::Bulk, frame))
+        self.wait(|state| {
+            if state.failure.is_some() || !state.stream.has_room() {
+                return None;
+            }
+            state.stream.send(Lane::Bulk, frame);
+            Some(())
         })
     }
 
@@ -93,6 +106,7 @@ impl Pipe {
         })
     }
 
+    /// Calls `attempt` under the lock until it returns a value, the link fails, or time runs out.
     fn wait<T>(&self, mut attempt: impl FnMut(&mut PipeState) -> Option<T>) -> Result<T> {
         let started_at = self.clock.now();
         let mut ping_at = started_at.after(PING_INTERVAL);
@@ -114,7 +128,10 @@ impl Pipe {
             let waker = state.waker.take_if(|_| has_output);
             let failure = state.failure.clone();
             drop(state);
-            waker.into_iter().for_each(Waker::wake);
+            if let Some(waker) = waker {
+                waker.wake();
+            }
+
             match (result, failure) {
                 (Some(result), _) => return Ok(result),
                 (None, Some(reason)) => return Err(Error::new(ErrorKind::Unavailable, reason)),
@@ -122,8 +139,10 @@ impl Pipe {
                     let text = format!("the other side has not responded for {limit:?}");
                     return Err(Error::new(ErrorKind::Timeout, text));
                 }
-                // The next round finds out what has changed.
-                (None, None) => _ = self.changed.recv_timeout(PING_INTERVAL.min(limit) / 4),
+                (None, None) => {
+                    // Whether a signal or the timeout ends the wait, the loop checks the state.
+                    let _ = self.changed.recv_timeout(PING_INTERVAL.min(limit) / 4);
+                }
             }
         }
     }
@@ -135,7 +154,9 @@ impl Drop for Pipe {
         state.is_finished = true;
         let waker = state.waker.take();
         drop(state);
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 }
 
@@ -145,7 +166,7 @@ impl PipeLink {
     }
 
     fn signal(&self) {
-        // This fails if the thread has a signal already, or has ended.
+        // Sending fails if the thread already has a signal, or has ended.
         let _ = self.changed.try_send(());
     }
 }
@@ -172,7 +193,12 @@ impl LinkEnd for PipeLink {
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         // If the thread cannot start, its pipe is dropped, which ends the link.
-        drop(self.work.take_if(|work| Pin::new(work).poll(context).is_ready()));
+        if let Some(work) = &mut self.work
+            && Pin::new(work).poll(context).is_ready()
+        {
+            self.work = None;
+        }
+
         let waker = context.waker().clone();
         let mut state = self.state.lock();
         if std::mem::take(&mut state.must_ping) {
@@ -181,6 +207,7 @@ impl LinkEnd for PipeLink {
         let output = state.stream.take_output(self.clock.now(), LINK_PERIOD);
         let has_ended = state.is_finished && (state.stream.unsent_bytes() == 0 || !self.is_node());
         if output.is_none() && !has_ended && state.failure.is_none() {
+            // Drop the previous waker after unlocking, because that can run application code.
             let _previous = state.waker.replace(waker);
             drop(state);
             return Poll::Pending;

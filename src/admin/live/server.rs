@@ -14,6 +14,7 @@ use super::pipe::{Pipe, PipeSide, pipe};
 use super::summary::NodeSummary;
 use crate::admin::stopped::StateQuery;
 use crate::api::{Members, Store, found, transfer_leader};
+use crate::base::ids::{Revision, Term};
 use crate::base::members::MemberState;
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::client::{
@@ -28,7 +29,8 @@ use crate::transport::Lane;
 /// The number of calls that run at once. Clients without the right to administer get half.
 const MAX_CALLS: usize = 8;
 
-/// How long a call waits for its client. It keeps a thread and old versions meanwhile.
+/// How long a call waits for its client. Meanwhile the call occupies a thread, and keeps old
+/// versions from being collected.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct AdminServer {
@@ -52,8 +54,9 @@ impl AdminAcceptor for AdminServer {
             let text = format!("the node runs too many calls of operators (limit {limit}): retry");
             MemberMessage::Refused(Error::new(ErrorKind::Overloaded, text))
         };
-        let (term, revision) = Default::default();
-        stream.send(Lane::Bulk, &MemberFrame { term, revision, message });
+        let frame = MemberFrame { term: Term::default(), revision: Revision::default(), message };
+        stream.send(Lane::Bulk, &frame);
+
         let max_frame_bytes = store.limits().max_request_bytes + 2 * DATA_BYTES;
         let (pipe, mut link) = pipe(stream, PipeSide::Node(CLIENT_TIMEOUT), max_frame_bytes);
         let call = AdminCall {
@@ -63,7 +66,12 @@ impl AdminAcceptor for AdminServer {
             calls: Arc::clone(&self.calls),
             pipe,
         };
-        link.work = has_room.then(|| BlockingCall::new(move || call.serve()));
+        if has_room {
+            link.work = Some(BlockingCall::new(move || call.serve()));
+        } else {
+            // This ends the link after the refusal, and takes the call out of the count.
+            drop(call);
+        }
         Box::new(link)
     }
 }
@@ -84,7 +92,7 @@ impl AdminCall {
         self.pipe.send(&result.unwrap_or_else(AdminReply::Failed))
     }
 
-    /// Returns the last reply.
+    /// Checks and runs a request. Returns its last reply, after it has sent all others.
     fn run(&self, request: AdminRequest) -> Result<AdminReply> {
         let node = &self.monitor.node;
         let store = self.monitor.node.store();
@@ -101,15 +109,17 @@ impl AdminCall {
                 let overview = scan(&self.monitor, ScanLimits::COMPLETE, &self.restricted);
                 return Ok(AdminReply::Overview(Box::new(overview?)));
             }
-            AdminRequest::Query(query) => self.query(&query),
-            AdminRequest::Backup => node.backup_to(BackupWriter(&self.pipe)).map(drop),
-            AdminRequest::Found(None) => found(&store, Ok(None)).wait(),
-            AdminRequest::Found(Some(bytes)) => self.found_from_upload(bytes),
-            AdminRequest::RemoveMember(id) => Members::new(store).remove(id).wait(),
-            AdminRequest::SetVoters(count) => Members::new(store).set_voters(count).wait(),
-            AdminRequest::TransferLeader(to) => transfer_leader(&store, to).wait(),
+            AdminRequest::Query(query) => self.query(&query)?,
+            AdminRequest::Backup => {
+                node.backup_to(BackupWriter(&self.pipe))?;
+            }
+            AdminRequest::Found(None) => found(&store, Ok(None)).wait()?,
+            AdminRequest::Found(Some(bytes)) => self.found_from_upload(bytes)?,
+            AdminRequest::RemoveMember(id) => Members::new(store).remove(id).wait()?,
+            AdminRequest::SetVoters(count) => Members::new(store).set_voters(count).wait()?,
+            AdminRequest::TransferLeader(to) => transfer_leader(&store, to).wait()?,
         }
-        .map(|()| AdminReply::Done)
+        Ok(AdminReply::Done)
     }
 
     fn query(&self, query: &StateQuery) -> Result<()> {

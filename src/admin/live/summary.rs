@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::Monitor;
 use crate::admin::stopped::StateStatus;
+use crate::api::Call;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{ClusterId, NodeId, Term};
 use crate::base::members::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
+use crate::base::status::Status;
 use crate::error::Result;
-use crate::node::Status;
-use crate::requests::Request;
-use crate::requests::WaitStage;
+use crate::requests::{Request, WaitStage};
 
 /// How long a slow call remains an alarm.
 const SLOW_CALL_AGE: Duration = Duration::from_secs(60);
@@ -97,10 +97,12 @@ impl NodeSummary {
     /// Waits briefly for a quorum, and describes the node.
     pub(super) fn new(monitor: &Monitor) -> Result<Self> {
         let node = &monitor.node;
-        let handle = monitor.node.store();
+        let handle = node.store();
         let timeout = handle.limits().election_timeout;
-        let read = crate::api::Call::new(&handle, async |it| it.submit::<()>(Request::Probe).await);
-        let data_age = read.timeout(timeout / 2).wait().is_err().then(|| node.unconfirmed_for());
+        let probe = Call::new(&handle, async |context| context.submit::<()>(Request::Probe).await);
+        let is_confirmed = probe.timeout(timeout / 2).wait().is_ok();
+        let data_age = if is_confirmed { None } else { Some(node.unconfirmed_for()) };
+
         let (store, list) =
             node.with_state(|core| (StateStatus::new(core.machine()), core.member_list()))?;
         let status = node.status();
@@ -116,11 +118,13 @@ impl NodeSummary {
         };
         let mut members: Vec<_> = list.members.iter().map(describe).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
-        // A slow call says more about the cause than the missing confirmation does.
+
+        // The alarm of a slow call names a cause, so it replaces that of the missing confirmation.
         let slow_call = slow_call_alarm(monitor);
-        let mut alarms = own_alarms(&status, data_age.is_none() || slow_call.is_some());
+        let mut alarms = own_alarms(&status, !is_confirmed && slow_call.is_none());
         alarms.extend(slow_call);
-        let others = members.iter().filter(|it| it.id != status.id && list.leader.is_some());
+        let others =
+            members.iter().filter(|member| member.id != status.id && list.leader.is_some());
         alarms.extend(others.filter_map(|member| {
             let problem = format!("the member {:?} {}", member.name, member.obstacle.as_ref()?);
             let remedy = "stop no other member meanwhile; if this lasts, check that its process \
@@ -129,10 +133,12 @@ impl NodeSummary {
         }));
         let count = members.len();
         let wanted = list.target_voters;
-        alarms.extend((status.is_ready && count < wanted).then(|| {
+        if status.is_ready && count < wanted {
             let remedy = "start more replicas, or run `quorate members set-voters`";
-            Alarm::new(format!("the cluster has {count} members for {wanted} voters"), remedy)
-        }));
+            let problem = format!("the cluster has {count} members for {wanted} voters");
+            alarms.push(Alarm::new(problem, remedy));
+        }
+
         Ok(Self {
             name: status.name,
             id: status.id,
@@ -150,18 +156,21 @@ impl NodeSummary {
     }
 }
 
+/// Returns why a member does not do its part, as a text that follows its name.
 fn obstacle_of(
     member: &MemberInfo,
     list: &MemberList,
     own: &Status,
     election_timeout: Duration,
 ) -> Option<String> {
+    if member.id == own.id && !own.is_ready {
+        return Some("is not ready".to_owned());
+    }
+    if list.leader.is_none() {
+        return Some("unknown, because there is no leader".to_owned());
+    }
     let is_heard = member.last_heard.is_some_and(|age| age < election_timeout);
     let delay = match member.promotion_delay {
-        _ if member.id == own.id && !own.is_ready => return Some("is not ready".to_owned()),
-        _ if list.leader.is_none() => {
-            return Some("unknown, because there is no leader".to_owned());
-        }
         _ if member.is_disk_full => PromotionDelay::DiskFull,
         Some(delay) if !member.has_final_role => delay,
         _ if is_heard || [list.leader, Some(own.id)].contains(&Some(member.id)) => return None,
@@ -170,18 +179,22 @@ fn obstacle_of(
     Some(delay.to_string())
 }
 
-fn own_alarms(status: &Status, is_explained: bool) -> Vec<Alarm> {
+/// Returns the alarms about this node. `reports_no_quorum` adds one for the missing confirmation.
+fn own_alarms(status: &Status, reports_no_quorum: bool) -> Vec<Alarm> {
     let Status { store, disk, checks, .. } = status;
     let obstacle = status.obstacle.as_deref().filter(|_| status.halted.is_none());
-    let mut alarms = Vec::from_iter(obstacle.map(|it| Alarm::new("this node is not ready", it)));
+    let mut alarms =
+        Vec::from_iter(obstacle.map(|text| Alarm::new("this node is not ready", text)));
     let mut add = |is_raised: bool, problem: &str, remedy: &str| {
-        alarms.extend(is_raised.then(|| Alarm::new(problem, remedy)));
+        if is_raised {
+            alarms.push(Alarm::new(problem, remedy));
+        }
     };
     let halted = status.halted.as_deref();
     let is_nearly_full = store.live_bytes >= store.quota_bytes / 4 * 3;
     add(halted.is_some(), halted.unwrap_or_default(), "remove the cause, and restart the process");
     add(
-        !is_explained && status.is_ready,
+        reports_no_quorum && status.is_ready,
         "no quorum has confirmed this node in time",
         "check the other members, the network and the disks",
     );

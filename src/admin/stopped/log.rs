@@ -50,7 +50,7 @@ impl Inspector {
     ///
     /// # Errors
     ///
-    /// [`is_invalid`](crate::Error::is_invalid) for a backup, and those of `verify`.
+    /// [`is_invalid`](crate::Error::is_invalid) for a backup, and the errors of `verify`.
     pub fn log(
         &self,
         indexes: impl RangeBounds<Index>,
@@ -60,7 +60,7 @@ impl Inspector {
         self.meter.begin(Some(2 * dirs.sizes()?.log));
         let mut damage = Vec::new();
         let mut flow = ControlFlow::Continue(());
-        let mut found = |it: Damage| damage.push(it);
+        let mut found = |place: Damage| damage.push(place);
         let mut sink = DamageSink { vfs: &dirs.vfs, found: &mut found };
         let snapshots = dirs.snapshot_files()?;
         for run in dirs.log_runs(&mut sink)? {
@@ -73,7 +73,9 @@ impl Inspector {
                         flow = visit(LogEntry::new(entry, is_committed));
                     }
                 });
-            read.or_else(|error| sink.report(&dirs.wal_dir, error))?;
+            if let Err(error) = read {
+                sink.report(&dirs.wal_dir, error)?;
+            }
         }
         Ok(damage)
     }
@@ -86,15 +88,21 @@ impl LogEntry {
             EntryKind::Normal if entry.data.is_empty() => (None, None, "begin a term".to_owned()),
             EntryKind::Normal => match decode_proposal(entry.data.clone()) {
                 Ok((origin, command, restriction)) => {
-                    let client = restriction.client.map(|it| Bytes::copy_from_slice(&it.name));
+                    let client =
+                        restriction.client.map(|client| Bytes::copy_from_slice(&client.name));
                     (Some(origin.node), client, words::command(&command))
                 }
                 Err(error) => (None, None, format!("undecodable command: {error}")),
             },
         };
-        let index = entry.index;
-        let term = entry.term;
-        let data_bytes = entry.data.len() as u64;
-        Self { index, term, is_committed, member, client, data_bytes, description }
+        Self {
+            index: entry.index,
+            term: entry.term,
+            is_committed,
+            member,
+            client,
+            data_bytes: entry.data.len() as u64,
+            description,
+        }
     }
 }

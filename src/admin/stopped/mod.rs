@@ -6,7 +6,6 @@ mod replay;
 mod rescue;
 mod state;
 mod status;
-mod view;
 mod words;
 
 use std::fmt;
@@ -19,8 +18,7 @@ pub use self::options::{InspectOptions, InspectProgress};
 pub use self::rescue::Rescue;
 pub use self::state::{KeyDifference, LockEntry, PrefixUsage, StoredKey, StoredState};
 pub use self::status::{DirectoryStatus, StateStatus, StoredMember, StoredStatus};
-pub(crate) use self::view::{ROW_BYTES, StateView, is_contender};
-pub use self::view::{StateQuery, StateRow};
+pub use super::view::{StateQuery, StateRow};
 pub use crate::coordination::ContenderKind;
 use crate::error::{Error, Result};
 use crate::storage;
@@ -83,9 +81,11 @@ impl Inspector {
             InspectedFiles::Backup(vfs, path) => {
                 self.meter.begin(Some(file_bytes(&**vfs, path)?));
                 let mut sink = DamageSink { vfs, found: &mut found };
-                storage::read(&**vfs, path)
-                    .and_then(|(_, file)| file.find_damage(&mut |error| sink.report(path, error)))
-                    .or_else(|error| sink.report(path, error))?;
+                let checked = storage::read(&**vfs, path)
+                    .and_then(|(_, file)| file.find_damage(&mut |error| sink.report(path, error)));
+                if let Err(error) = checked {
+                    sink.report(path, error)?;
+                }
                 Ok(Vec::new())
             }
         }

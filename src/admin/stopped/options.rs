@@ -98,11 +98,11 @@ impl InspectOptions {
     pub fn open(self, path: impl AsRef<Path>) -> Result<Inspector> {
         let path = absolute(path.as_ref())?;
         let meter =
-            Arc::new(ProgressMeter { report: self.progress.clone(), now: Mutex::default() });
-        let inner = self.vfs.clone();
+            Arc::new(ProgressMeter { report: self.progress.clone(), progress: Mutex::default() });
         let counted = Arc::clone(&meter);
-        let inner = inner.unwrap_or_else(|| Arc::new(Disk::new()));
+        let inner = self.vfs.clone().unwrap_or_else(|| Arc::new(Disk::new()));
         let vfs = ReadOnlyVfs::new(inner, Arc::new(move |bytes| counted.add(bytes)));
+
         let files = match vfs.list(&path) {
             Ok(_) => {
                 let wal_dir = absolute(&self.wal_dir.clone().unwrap_or_else(|| path.join("wal")))?;
@@ -135,20 +135,20 @@ impl fmt::Debug for InspectOptions {
 /// Counts the bytes that the current call has read.
 pub(super) struct ProgressMeter {
     report: Option<ProgressCallback>,
-    now: Mutex<InspectProgress>,
+    progress: Mutex<InspectProgress>,
 }
 
 impl ProgressMeter {
     pub(super) fn begin(&self, total_bytes: Option<u64>) {
-        *self.now.lock() = InspectProgress { read_bytes: 0, total_bytes };
+        *self.progress.lock() = InspectProgress { read_bytes: 0, total_bytes };
     }
 
     fn add(&self, bytes: usize) {
         let Some(report) = &self.report else { return };
-        let mut now = self.now.lock();
-        now.read_bytes += bytes as u64;
-        let progress = *now;
-        drop(now);
+        let mut locked = self.progress.lock();
+        locked.read_bytes += bytes as u64;
+        let progress = *locked;
+        drop(locked);
         report(progress);
     }
 }

@@ -20,7 +20,10 @@ pub(super) struct ReplayedState {
     pub(super) obstacle: Option<Error>,
 }
 
-/// Visits the entries of a run after `covered`. `base` is a committed position in the run, if any.
+/// Calls `visit` with each entry of a run of the log after the index `covered`.
+///
+/// `base` is a committed position in the run with its configuration, or the default if none is
+/// known. The configuration after each later entry is derived from it.
 pub(super) fn read_entries(
     dirs: &StoppedDirs,
     run: &LogRun,
@@ -40,11 +43,17 @@ pub(super) fn read_entries(
         visit(entry, &base.conf, is_committed);
     };
     let rest = dirs.read_run(run, covered, &mut |entries| {
-        entries.iter().for_each(|entry| advance(&mut base, entry, true));
+        for entry in &entries {
+            advance(&mut base, entry, true);
+        }
     })?;
+
+    // The remaining entries are known to be committed only while this member is the only voter.
     let after_base = rest.iter().filter(|entry| entry.index > base.index).cloned().collect();
     let commit = own_commit(id, base.clone(), after_base);
-    rest.iter().for_each(|entry| advance(&mut base, entry, entry.index <= commit));
+    for entry in &rest {
+        advance(&mut base, entry, entry.index <= commit);
+    }
     Ok(())
 }
 
@@ -56,7 +65,7 @@ pub(super) fn replay(
     sink: &mut DamageSink<'_>,
 ) -> Result<ReplayedState> {
     let mut recovery = restore_newest_snapshot(dirs, runs, sink)?;
-    // Only the values of the snapshot stay on disk.
+    // Keep all values of the log in memory. Only the values of the snapshot stay on disk.
     recovery.value_budget = u64::MAX;
     let mut committed = recovery.machine.applied().0;
     let mut lost_value = None;
@@ -75,15 +84,18 @@ pub(super) fn replay(
             if result.is_err() || lost_value.is_some() || !(is_committed || applies_uncommitted) {
                 return;
             }
-            result = recovery.replay(vec![entry.clone()], |_| Some(conf.clone())).map(|error| {
-                lost_value = error.map(|error| {
+            match recovery.replay(vec![entry.clone()], |_| Some(conf.clone())) {
+                Ok(None) => {}
+                Ok(Some(read_error)) => {
                     let text = format!("log entry {} needs a value that is lost", entry.index);
-                    Error::new(error.kind(), text).because(error)
-                });
-            });
+                    lost_value = Some(Error::new(read_error.kind(), text).because(read_error));
+                }
+                Err(error) => result = Err(error),
+            }
         })?;
         result?;
     }
+
     let mut machine = recovery.machine;
     machine.publish();
     let has_gap = matches!(runs, [run] if run.floor() > machine.applied().0);

@@ -53,17 +53,24 @@ impl StoredState {
         let snapshot = StateSnapshot::for_backup(&self.machine);
         let bytes = self.machine.mvcc().files().map(|files| files.file_bytes());
         self.meter.begin(bytes.map(|bytes| bytes * (1 + u64::from(self.salvages))));
-        match self.salvages.then(|| snapshot.records().find_map(Result::err)).flatten() {
+
+        // A salvage reads all values twice: first to find out whether any is lost.
+        let read_error =
+            if self.salvages { snapshot.records().find_map(Result::err) } else { None };
+        match read_error {
             None => {
                 let backup = Backup::stream(writer, &snapshot, || {})?;
                 return Ok(Rescue { backup, lost_keys: Vec::new(), is_history_lost: false });
             }
-            // A temporary failure must not cost the history.
+            // Give up the history only for damage, and not for a failure that may be temporary.
             Some(error) if !is_damage(&error) => return Err(error),
             Some(_) => {}
         }
+
+        // A value is lost. Write only the live keys whose values are readable.
         let history = snapshot.history();
-        let live: Vec<Record> = history.records().filter(|it| self.is_live(it)).cloned().collect();
+        let live: Vec<Record> =
+            history.records().filter(|record| self.is_live(record)).cloned().collect();
         let mut kept = Vec::new();
         let mut lost_keys = Vec::new();
         for (record, whole) in live.iter().zip(self.view.with_values(live.clone())) {

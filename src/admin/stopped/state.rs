@@ -8,7 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::options::ProgressMeter;
-use super::{ContenderKind, InspectedFiles, StateQuery, StateRow, StateView, StoredStatus};
+use super::{ContenderKind, InspectedFiles, StateQuery, StateRow, StoredStatus};
+use crate::admin::view::StateView;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::Contender;
@@ -124,8 +125,8 @@ impl StoredState {
     ///
     /// # Errors
     ///
-    /// Those of [`keys`](Self::keys), and [`is_corrupt`](crate::Error::is_corrupt) if the value is
-    /// lost.
+    /// The errors of [`keys`](Self::keys), and [`is_corrupt`](crate::Error::is_corrupt) if the
+    /// value is lost.
     pub fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<BackupVersion>> {
         self.view.get(key, at)
     }
@@ -231,7 +232,7 @@ impl fmt::Debug for StoredState {
 }
 
 impl StoredKey {
-    pub(super) fn new(kv: &KeyValue) -> Self {
+    pub(in crate::admin) fn new(kv: &KeyValue) -> Self {
         Self {
             key: Bytes::copy_from_slice(kv.key()),
             create_revision: kv.create_revision(),

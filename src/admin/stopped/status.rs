@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use super::replay::replay;
-use super::{Damage, InspectedFiles, Inspector, StateView, StoredState};
+use super::{Damage, InspectedFiles, Inspector, StoredState};
+use crate::admin::view::StateView;
 use crate::base::codec::impl_encode;
 use crate::base::format::Format;
 use crate::base::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::error::{Error, Result};
-use crate::node::driver::read_backup;
+use crate::node::driver::{VerifiedBackup, read_backup};
 use crate::state_machine::{Member, StateMachine};
 use crate::storage::stopped::{DamageSink, LogRun, StoppedDirs, file_bytes};
 
@@ -104,8 +105,15 @@ pub struct StoredMember {
     pub version: String,
 }
 
-/// The state, the status without its summary, and why the state lacks entries.
-type LoadedState = (Option<StateMachine>, StoredStatus, Option<Damage>);
+/// The result of reading a directory or a backup.
+struct LoadedState {
+    /// The state, unless damage prevents loading it.
+    machine: Option<StateMachine>,
+    /// The status. Its field `state` is not set yet.
+    status: StoredStatus,
+    /// The damage because of which the state may lack log entries.
+    gap: Option<Damage>,
+}
 
 impl Inspector {
     /// Describes the files and their state, as far as they are readable.
@@ -116,7 +124,7 @@ impl Inspector {
     ///
     /// The errors of [`verify`](Self::verify). Damage is a part of the result.
     pub fn status(&self) -> Result<StoredStatus> {
-        let (machine, status, _) = self.load()?;
+        let LoadedState { machine, status, .. } = self.load()?;
         Ok(StoredStatus { state: machine.as_ref().map(StateStatus::new), ..status })
     }
 
@@ -135,9 +143,9 @@ impl Inspector {
     /// # Errors
     ///
     /// [`is_corrupt`](Error::is_corrupt) if no snapshot is usable, or if the log is damaged and the
-    /// options do not [salvage](super::InspectOptions::salvage). Else those of `verify`.
+    /// options do not [salvage](super::InspectOptions::salvage). Also the errors of `verify`.
     pub fn state(&self) -> Result<StoredState> {
-        let (machine, status, gap) = self.load()?;
+        let LoadedState { machine, status, gap } = self.load()?;
         let Some(machine) = machine else {
             let causes: Vec<_> = status.damage.iter().take(8).map(Damage::to_string).collect();
             return Err(Error::corrupt(causes.join("; ")));
@@ -147,15 +155,20 @@ impl Inspector {
                 "{gap}: the option `salvage` uses what is readable"
             )));
         }
+
         let status = StoredStatus { state: Some(StateStatus::new(&machine)), ..status };
-        let files = self.files.clone();
-        let meter = Arc::clone(&self.meter);
         let mut view = StateView::new(&machine)?;
-        if let InspectedFiles::Backup(vfs, path) = &files {
+        if let InspectedFiles::Backup(vfs, path) = &self.files {
             view.backup = Some((Arc::clone(vfs), path.clone()));
         }
-        let salvages = self.options.salvages;
-        Ok(StoredState { machine, view, status, salvages, meter, files })
+        Ok(StoredState {
+            machine,
+            view,
+            status,
+            salvages: self.options.salvages,
+            meter: Arc::clone(&self.meter),
+            files: self.files.clone(),
+        })
     }
 
     fn load(&self) -> Result<LoadedState> {
@@ -166,12 +179,14 @@ impl Inspector {
         let mut status = StoredStatus { file_bytes: file_bytes(vfs, path)?, ..Default::default() };
         self.meter.begin(Some(status.file_bytes));
         match read_backup(vfs, path) {
-            Ok((header, _, machine)) => {
-                Ok((Some(machine), StoredStatus { cluster: header.cluster, ..status }, None))
+            Ok(VerifiedBackup { header, machine, .. }) => {
+                status.cluster = header.cluster;
+                Ok(LoadedState { machine: Some(machine), status, gap: None })
             }
             Err(error) => {
-                DamageSink { vfs, found: &mut |it| status.damage.push(it) }.report(path, error)?;
-                Ok((None, status, None))
+                let found = &mut |damage| status.damage.push(damage);
+                DamageSink { vfs, found }.report(path, error)?;
+                Ok(LoadedState { machine: None, status, gap: None })
             }
         }
     }
@@ -181,8 +196,10 @@ impl Inspector {
         let vfs = self.files.vfs();
         let sizes = dirs.sizes()?;
         let mut damage = Vec::new();
-        let runs = dirs.log_runs(&mut DamageSink { vfs, found: &mut |it| damage.push(it) })?;
+        let runs =
+            dirs.log_runs(&mut DamageSink { vfs, found: &mut |place| damage.push(place) })?;
         let mut gap = damage.first().cloned();
+
         let last = runs.last();
         let marks = &dirs.marks;
         let hard_state = last.map(LogRun::hard_state).unwrap_or_default();
@@ -203,7 +220,8 @@ impl Inspector {
             has_healed: marks.has_healed,
             aside: dirs.aside_clusters.clone(),
         };
-        let mut found = |it: Damage| damage.push(it);
+
+        let mut found = |place: Damage| damage.push(place);
         let sink = &mut DamageSink { vfs, found: &mut found };
         dirs.check_identity(sink)?;
         if let Some(run) = last.filter(|_| gap.is_none()) {
@@ -218,12 +236,20 @@ impl Inspector {
                 }
                 Some(replayed.machine)
             }
-            Err(error) => sink.report(&dirs.data_dir, error).map(|()| None)?,
+            Err(error) => {
+                sink.report(&dirs.data_dir, error)?;
+                None
+            }
         };
-        let cluster = dirs.cluster;
-        let file_bytes = sizes.log + sizes.snapshots + sizes.history;
-        let directory = Some(directory);
-        Ok((machine, StoredStatus { cluster, file_bytes, directory, state: None, damage }, gap))
+
+        let status = StoredStatus {
+            cluster: dirs.cluster,
+            file_bytes: sizes.log + sizes.snapshots + sizes.history,
+            directory: Some(directory),
+            state: None,
+            damage,
+        };
+        Ok(LoadedState { machine, status, gap })
     }
 }
 

@@ -11,8 +11,10 @@ use crate::state_machine::txn::{
 };
 use crate::state_machine::{Command, LeaseProcess, MemberChange};
 
-/// The number of items of a list that a text names, and the number of bytes of a key.
+/// The maximum number of items of a list that a text names.
 const MAX_ITEMS: usize = 8;
+
+/// The maximum number of bytes of a key or a name that a text quotes.
 const MAX_KEY_BYTES: usize = 200;
 
 /// The number of levels of nested transactions that a text describes.
@@ -33,21 +35,26 @@ pub(super) fn conf_change(data: Bytes) -> String {
 
 pub(super) fn command(command: &Command) -> String {
     match command {
-        Command::ExtendedPut(it) => {
-            let lease = (it.ttl > 0).then(|| format!(" with a new lease of {} ms", it.ttl));
-            let condition = if it.if_absent { " if it is absent" } else { "" };
-            format!("{}{}{condition}", put(&it.put), lease.unwrap_or_default())
+        Command::ExtendedPut(extended) => {
+            let lease =
+                (extended.ttl > 0).then(|| format!(" with a new lease of {} ms", extended.ttl));
+            let condition = if extended.if_absent { " if it is absent" } else { "" };
+            format!("{}{}{condition}", describe_put(&extended.put), lease.unwrap_or_default())
         }
-        Command::Put(it) => put(it),
-        Command::Delete(it) => format!("delete {}", range(&it.range)),
-        Command::Txn(it) => txn(it, MAX_LEVELS),
-        Command::Job(it) => job(it),
-        Command::Claim(it) => {
-            format!("claim a job of {} with lease {}", quote(&it.queue), it.lease)
+        Command::Put(put) => describe_put(put),
+        Command::Delete(delete) => format!("delete {}", describe_range(&delete.range)),
+        Command::Txn(txn) => describe_txn(txn, MAX_LEVELS),
+        Command::Job(job) => describe_job(job),
+        Command::Claim(claim) => {
+            format!("claim a job of {} with lease {}", quote(&claim.queue), claim.lease)
         }
         Command::Compact { revision } => format!("compact at revision {revision}"),
-        Command::Announce(it) if it.candidacy.is_closing => "announce a close".to_owned(),
-        Command::Announce(it) => format!("announce a start of version {}", quote(&it.version)),
+        Command::Announce(announcement) if announcement.candidacy.is_closing => {
+            "announce a close".to_owned()
+        }
+        Command::Announce(announcement) => {
+            format!("announce a start of version {}", quote(&announcement.version))
+        }
         Command::ChangeMembers(change) => member_change(change),
         Command::FinishChange { requested_at, refusal, .. } => {
             let verb = if refusal.is_some() { "refuse" } else { "finish" };
@@ -87,7 +94,9 @@ fn lease_process(process: &LeaseProcess) -> String {
 
 fn member_change(change: &MemberChange) -> String {
     match change {
-        MemberChange::Invite(it) => format!("invite {} at {}", quote(&it.name), quote(&it.address)),
+        MemberChange::Invite(invitation) => {
+            format!("invite {} at {}", quote(&invitation.name), quote(&invitation.address))
+        }
         MemberChange::Bind { id, .. } => format!("bind member {id} to its directory"),
         MemberChange::Promote { id, .. } => format!("promote member {id}"),
         MemberChange::MoveVotes { promoted, demoted, .. } => {
@@ -109,7 +118,7 @@ fn member_change(change: &MemberChange) -> String {
     }
 }
 
-fn put(put: &PutCommand) -> String {
+fn describe_put(put: &PutCommand) -> String {
     let value = if put.ignore_value { "same value".to_owned() } else { size(&put.value) };
     match put.lease.get() {
         0 => format!("put {} ({value})", quote(&put.key)),
@@ -117,7 +126,7 @@ fn put(put: &PutCommand) -> String {
     }
 }
 
-fn job(command: &JobCommand) -> String {
+fn describe_job(command: &JobCommand) -> String {
     let action = match &command.change {
         JobChange::Enqueue(job) => format!("enqueue {}", size(&job.value)),
         JobChange::Ack(claim) => format!("acknowledge job {}", quote(&claim.id)),
@@ -132,14 +141,14 @@ fn job(command: &JobCommand) -> String {
     format!("{action} in {}", quote(&command.queue))
 }
 
-fn txn(command: &TxnCommand, levels: usize) -> String {
+fn describe_txn(command: &TxnCommand, levels: usize) -> String {
     let operation = |op: &OpCommand| match op {
-        OpCommand::Range(query) => format!("read {}", range(&query.range)),
-        OpCommand::Put(it) => put(it),
-        OpCommand::Delete(it) => format!("delete {}", range(&it.range)),
-        OpCommand::Txn(it) if levels > 0 => format!("({})", txn(it, levels - 1)),
+        OpCommand::Range(query) => format!("read {}", describe_range(&query.range)),
+        OpCommand::Put(put) => describe_put(put),
+        OpCommand::Delete(delete) => format!("delete {}", describe_range(&delete.range)),
+        OpCommand::Txn(txn) if levels > 0 => format!("({})", describe_txn(txn, levels - 1)),
         OpCommand::Txn(_) => "a nested transaction".to_owned(),
-        OpCommand::Job(it) => job(it),
+        OpCommand::Job(job) => describe_job(job),
     };
     let parts = [
         ("if", list(command.compares.iter().map(condition))),
@@ -152,12 +161,14 @@ fn txn(command: &TxnCommand, levels: usize) -> String {
 
 fn condition(condition: &CompareCondition) -> String {
     let (field, operand) = match &condition.target {
-        CompareTarget::Version(it) => ("version", it.to_string()),
-        CompareTarget::CreateRevision(it) => ("create_revision", it.to_string()),
-        CompareTarget::ModRevision(it) => ("mod_revision", it.to_string()),
-        CompareTarget::Value(it) => ("value", size(it)),
-        CompareTarget::Lease(it) => ("lease", it.to_string()),
-        CompareTarget::Attribute(it) => ("attribute", it.as_deref().map_or("none".into(), size)),
+        CompareTarget::Version(version) => ("version", version.to_string()),
+        CompareTarget::CreateRevision(revision) => ("create_revision", revision.to_string()),
+        CompareTarget::ModRevision(revision) => ("mod_revision", revision.to_string()),
+        CompareTarget::Value(value) => ("value", size(value)),
+        CompareTarget::Lease(lease) => ("lease", lease.to_string()),
+        CompareTarget::Attribute(value) => {
+            ("attribute", value.as_deref().map_or("none".into(), size))
+        }
     };
     let operator = match condition.operator {
         CompareOperator::Equal => "=",
@@ -165,10 +176,10 @@ fn condition(condition: &CompareCondition) -> String {
         CompareOperator::Greater => ">",
         CompareOperator::Less => "<",
     };
-    format!("{field}({}) {operator} {operand}", range(&condition.range))
+    format!("{field}({}) {operator} {operand}", describe_range(&condition.range))
 }
 
-fn range(range: &KeyRange) -> String {
+fn describe_range(range: &KeyRange) -> String {
     let end = range.end().map(quote).unwrap_or_default();
     range.single().map_or_else(|| format!("{}..{end}", quote(range.start())), quote)
 }

@@ -56,6 +56,7 @@ pub(super) struct CallbackQueue {
     notifications: VecDeque<CacheNotification>,
     /// Empty while a thread runs the callbacks, because that thread then owns them.
     callbacks: Vec<CacheCallback>,
+    /// Whether a thread is running the callbacks.
     is_running: bool,
     /// Whether a callback was ever added.
     has_callbacks: bool,
@@ -78,10 +79,11 @@ impl CallbackQueue {
     }
 }
 
-/// Owns the callbacks while it runs them, and puts them back even if one panics.
+/// Holds the callbacks while a thread runs them, and puts them back even if a callback panics.
 struct CallbackRunner<'a> {
     cache: &'a Cache,
     callbacks: Vec<CacheCallback>,
+    /// Whether the callbacks are back in the queue.
     is_done: bool,
 }
 
@@ -101,7 +103,9 @@ impl Cache {
         while let Some(notification) = runner.next_notification() {
             match notification {
                 CacheNotification::Change(change) => {
-                    runner.callbacks.iter_mut().for_each(|callback| callback(self, &change));
+                    for callback in &mut runner.callbacks {
+                        callback(self, &change);
+                    }
                 }
                 CacheNotification::NewCallback(mut callback, kvs) => {
                     for kv in kvs {

@@ -10,7 +10,7 @@
 //! like a change. It first receives the keys that existed when it was added.
 //!
 //! A watcher has one waker, but many tasks can wait for a cache. The waker of the watcher therefore
-//! wakes all of them (`wait.rs`). Each task polls the watcher again before it continues to wait,
+//! wakes all waiting tasks (`wait.rs`). Each task polls the watcher before it continues to wait,
 //! which registers the waker again. A call that has applied changes also wakes all waiting tasks.
 //!
 //! # Invariants
@@ -77,11 +77,13 @@ impl CacheQuery {
         Self { range, list: ListQuery::new(watch) }
     }
 
+    /// Returns the steps that complete `listing`, and then create the cache from its keys.
     fn fill(&self, store: &Store, listing: Steps<Listing>) -> Steps<Cache> {
         let store = store.clone();
         let range = self.range.clone();
         Steps::of(async move {
-            let state = Mutex::new(CacheState::new(listing.complete().await?, store.now()).await);
+            let listing = listing.complete().await?;
+            let state = Mutex::new(CacheState::new(listing, store.now()).await);
             let shared = CacheShared { store, range, state, wakers: Arc::default() };
             Ok(Cache { shared: Arc::new(shared) })
         })
@@ -177,6 +179,7 @@ struct CacheShared {
     /// The range that the caller specified, without the prefix of a scoped handle.
     range: KeyRange,
     state: Mutex<CacheState>,
+    /// The tasks that wait for a change of the cache.
     wakers: Arc<WakerSet>,
 }
 
@@ -358,8 +361,9 @@ impl Cache {
     /// This polls the watcher even if the cache is up to date, which registers the watcher's waker.
     fn update<T>(&self, read: impl FnOnce(&mut CacheState) -> T) -> Result<T> {
         let shared = &*self.shared;
-        // Call this without the lock, because it may wake other tasks.
+        // `catch_up` may wake other tasks, so it must run before the state is locked.
         shared.store.backend().watches().catch_up();
+
         let mut state = shared.state.lock();
         let previous = state.last_change();
         let updated =
@@ -367,6 +371,7 @@ impl Cache {
         let result = updated.map(|()| read(&mut state));
         let has_changed = state.last_change() > previous;
         drop(state);
+
         if has_changed {
             // Other tasks may wait for the changes that this call has applied.
             shared.wakers.wake();

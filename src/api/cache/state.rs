@@ -21,11 +21,12 @@ pub(super) struct CacheState {
     kvs: BTreeSet<CacheEntry>,
     /// The revision of the content.
     revision: Revision,
-    /// The revision of the last change. For one that `replace` found, the revision of its read.
+    /// The revision of the last change. A change that `replace` has found counts as made at the
+    /// revision of the new listing, because its real revision is unknown.
     last_change: Revision,
-    /// When the watcher last had no further events.
+    /// The last time at which the cache had applied all events of its watcher.
     pub(super) watched_at: Instant,
-    /// Whether the watcher has ended since then, and the cache lists its range again.
+    /// Whether the watcher has ended after `watched_at`, and the cache waits for a new listing.
     pub(super) is_relisting: bool,
     pub(super) callback_queue: CallbackQueue,
 }
@@ -47,7 +48,9 @@ pub(super) fn key_bounds(range: &KeyRange) -> Option<KeyBounds<'_>> {
     }
 }
 
-/// Returns whether a new listing can continue a watcher that has ended, now or later.
+/// Returns whether the cache can recover from this end of its watcher by listing its range again.
+///
+/// For a client that the members refuse, the listing succeeds once they accept the client again.
 fn can_relist(end: &WatchEnd) -> bool {
     match end {
         WatchEnd::Compacted(_) => true,
@@ -104,24 +107,36 @@ impl CacheState {
         self.callback_queue.push(CacheNotification::NewCallback(callback, kvs));
     }
 
-    /// Makes the watcher report how far it is, even if the range has not changed.
+    /// Makes the watcher report its current revision, even if the range has not changed.
     pub(super) fn request_progress(&mut self) {
         self.watcher.request_progress();
     }
 
     /// Applies all available changes. `waker` is woken when there are more.
     pub(super) fn read_watcher(&mut self, waker: &Waker, now: Instant) -> Result<()> {
-        (self.watched_at, self.is_relisting) = loop {
+        loop {
             match self.watcher.pull_matched(Some(waker)) {
-                Ok(Some(batch)) => batch.into_iter().for_each(|event| self.apply(&event)),
-                Ok(None) => break (now, false),
+                Ok(Some(batch)) => {
+                    for event in batch {
+                        self.apply(&event);
+                    }
+                }
+                Ok(None) => {
+                    self.watched_at = now;
+                    self.is_relisting = false;
+                    break;
+                }
                 Err(end) if !can_relist(&end) => return Err(end.into()),
                 Err(_) => match self.watcher.poll_relist(Some(waker))? {
                     Poll::Ready((revision, current)) => self.replace(revision, current),
-                    Poll::Pending => break (self.watched_at, true),
+                    Poll::Pending => {
+                        self.is_relisting = true;
+                        break;
+                    }
                 },
             }
-        };
+        }
+
         let last = self.watcher.next_revision().get().checked_sub(1);
         self.revision = Revision::new(last.expect("the watcher starts after the listing"));
         Ok(())
@@ -130,7 +145,8 @@ impl CacheState {
     fn apply(&mut self, event: &Event) {
         let revision = event.revision();
         match event.kind() {
-            // Otherwise the cache would keep whole pages in memory, with records of other keys.
+            // Copy the record. A shared record would keep its whole page in memory, with the
+            // records of other keys.
             EventKind::Put => self.put(event.kv().detached(), revision),
             EventKind::Delete => {
                 if let Some(CacheEntry(prev)) = self.kvs.take(event.key()) {
@@ -154,7 +170,7 @@ impl CacheState {
 
     /// Replaces the content, after a compaction has removed changes that the cache had not read.
     ///
-    /// Reports the differences as changes.
+    /// Reports the differences as changes. The keys of `current` must be in ascending order.
     fn replace(&mut self, revision: Revision, current: Vec<KeyValue>) {
         let mut previous = mem::take(&mut self.kvs).into_iter().peekable();
         let record_deletion = |state: &mut Self, CacheEntry(prev): CacheEntry| {

@@ -163,7 +163,7 @@ fn a_callback_may_read_the_cache_and_write_to_the_store() {
     let recorded = RecordedChanges::default();
     let seen = RecordedChanges::default();
     let recorder = recorded.clone();
-    let see = seen.clone();
+    let seen_by_callback = seen.clone();
     let writer = store.clone();
     cache
         .on_change(move |cache, change| {
@@ -171,10 +171,10 @@ fn a_callback_may_read_the_cache_and_write_to_the_store() {
             if change.key() == b"b" {
                 put(&writer, "c", "3");
             }
-            see.0.lock().push(format_all(cache).join(" "));
+            seen_by_callback.0.lock().push(format_all(cache).join(" "));
             if change.key() == b"c" {
-                let more = recorder.clone();
-                cache.on_change(move |_, change| more.add(change)).unwrap();
+                let second_recorder = recorder.clone();
+                cache.on_change(move |_, change| second_recorder.add(change)).unwrap();
             }
         })
         .unwrap();

@@ -11,6 +11,8 @@ use crate::base::sync::oneshot::{AsyncReceiver, RecvError};
 use crate::error::Result;
 
 /// Calls `callback` with the response when it arrives, without blocking the caller.
+///
+/// The callback receives `RecvError` if the backend has ended without a response.
 pub(crate) fn on_response<T, F>(store: &Store, receiver: AsyncReceiver<Result<T>>, callback: F)
 where
     T: Send + 'static,
@@ -18,16 +20,23 @@ where
 {
     let backend = Arc::clone(store.backend());
     let callback = move |result| backend.defer(Box::new(move || callback(result)));
-    let pending = Mutex::new(Some((receiver, callback)));
+    let pending = Mutex::new(Some(PendingCallback { receiver, callback }));
     Arc::new(ResponseCallback { wakes: AtomicUsize::new(0), pending }).wake();
 }
 
+/// A waker that polls a receiver whenever it is woken, and passes the response to a callback.
 struct ResponseCallback<T, F> {
     /// The number of `wake` calls since polling began. The call that raises it from 0 polls the
     /// receiver, and polls again if more calls arrived meanwhile. So only one thread polls at a
     /// time, and `wake` may be called during a poll.
     wakes: AtomicUsize,
-    pending: Mutex<Option<(AsyncReceiver<Result<T>>, F)>>,
+    /// `None` after the response has arrived.
+    pending: Mutex<Option<PendingCallback<T, F>>>,
+}
+
+struct PendingCallback<T, F> {
+    receiver: AsyncReceiver<Result<T>>,
+    callback: F,
 }
 
 impl<T, F> Wake for ResponseCallback<T, F>
@@ -43,16 +52,17 @@ where
             let wakes = self.wakes.load(Ordering::SeqCst);
             let waker = Waker::from(Arc::clone(&self));
             let mut pending = self.pending.lock();
-            let Some((receiver, _)) = pending.as_mut() else { return };
+            let Some(PendingCallback { receiver, .. }) = pending.as_mut() else { return };
             if let Poll::Ready(result) = Pin::new(receiver).poll(&mut Context::from_waker(&waker)) {
-                let callback = pending.take();
+                let completed = pending.take();
                 drop(pending);
-                if let Some((_, callback)) = callback {
+                if let Some(PendingCallback { callback, .. }) = completed {
                     callback(result);
                 }
                 return;
             }
             drop(pending);
+
             let unchanged =
                 self.wakes.compare_exchange(wakes, 0, Ordering::SeqCst, Ordering::SeqCst);
             if unchanged.is_ok() {

@@ -13,19 +13,26 @@ type MakeCall<O, T> = Box<dyn FnOnce(O) -> Call<T> + Send>;
 /// Collects options, and creates a [`Call`] from them when it is first polled.
 pub(crate) struct LazyCall<O, T> {
     /// `None` after the call was created.
-    unstarted: Option<(O, MakeCall<O, T>)>,
+    unstarted: Option<UnstartedCall<O, T>>,
     timeout: Option<Duration>,
     call: Option<Call<T>>,
 }
 
+/// The options so far, and the function that creates the call from them.
+struct UnstartedCall<O, T> {
+    options: O,
+    make: MakeCall<O, T>,
+}
+
 impl<O, T> LazyCall<O, T> {
     pub(crate) fn new(options: O, make: impl FnOnce(O) -> Call<T> + Send + 'static) -> Self {
-        Self { unstarted: Some((options, Box::new(make))), timeout: None, call: None }
+        let unstarted = UnstartedCall { options, make: Box::new(make) };
+        Self { unstarted: Some(unstarted), timeout: None, call: None }
     }
 
     pub(crate) fn change_options(&mut self, change: impl FnOnce(&mut O)) {
-        if let Some((options, _)) = &mut self.unstarted {
-            change(options);
+        if let Some(unstarted) = &mut self.unstarted {
+            change(&mut unstarted.options);
         }
     }
 
@@ -34,24 +41,27 @@ impl<O, T> LazyCall<O, T> {
     }
 
     pub(crate) fn wait(&mut self) -> Result<T> {
-        self.start().take().ok_or_else(polled_after_completion)?.wait()
+        self.start();
+        self.call.take().ok_or_else(polled_after_completion)?.wait()
     }
 
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<T>> {
-        Pin::new(self.start().as_mut().ok_or_else(polled_after_completion)?).poll(context)
+        self.start();
+        let call = self.call.as_mut().ok_or_else(polled_after_completion)?;
+        Pin::new(call).poll(context)
     }
 
-    fn start(&mut self) -> &mut Option<Call<T>> {
-        if let Some((options, make)) = self.unstarted.take() {
+    /// Creates the call, unless it was created before.
+    fn start(&mut self) {
+        if let Some(UnstartedCall { options, make }) = self.unstarted.take() {
             self.call = Some(Call { timeout: self.timeout, ..make(options) });
         }
-        &mut self.call
     }
 }
 
 impl<O: fmt::Debug, T> fmt::Debug for LazyCall<O, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let options = self.unstarted.as_ref().map(|(options, _)| options);
+        let options = self.unstarted.as_ref().map(|unstarted| &unstarted.options);
         f.debug_struct("LazyCall").field("options", &options).finish_non_exhaustive()
     }
 }

@@ -18,9 +18,9 @@
 //!
 //! If no other request is pending, a call runs the event loop of the node as soon as it is
 //! submitted. Otherwise a future first lets the other tasks of its thread run, because they may
-//! submit requests too: it wakes itself and returns. The first future that is polled again and
-//! still has no response runs the event loop for all of these requests. Together they need only one
-//! proposal, one append for each follower and one round for all reads.
+//! submit requests too: the future wakes itself and returns. The first future that is polled again
+//! and still has no response runs the event loop for all of these requests. The whole batch needs
+//! only one proposal, one append for each follower and one round for all reads.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -70,7 +70,9 @@ pub(crate) struct SubmitContext<'a> {
 
 /// The result of [`Method::start`].
 pub(crate) enum Submitted<M: Method + ?Sized> {
+    /// No request was needed: the response, or the steps that produce it on the caller's thread.
     Ready(Steps<M::Response>),
+    /// The backend has accepted the request, and sends its response to this receiver.
     Pending(Receiver<Result<Response>>),
 }
 
@@ -87,7 +89,9 @@ enum MethodCallState<R> {
     New,
     /// Submitted, but this call has not yet run the event loop.
     Batching(AsyncReceiver<Result<Response>>),
+    /// Submitted, and this call has no more work before the response arrives.
     Waiting(AsyncReceiver<Result<Response>>),
+    /// The remaining steps that produce the response for the caller.
     Stepping(StepsLeft<R>),
     Ended,
 }
@@ -127,10 +131,14 @@ impl<M: Method> MethodCall<M> {
             let store = self.store.clone();
             let limit = self.timeout.map(|timeout| timeout.saturating_add(MAX_RESPONSE_DELAY));
             return store.block_on(limit, |context| self.poll(context)).unwrap_or_else(|| {
+                // Dropping the receiver tells the backend that this call no longer waits.
                 drop(self.take_receiver());
-                let text = "the node did not respond before the deadline";
-                let timeout = self.timeout.map(|_| Error::new(ErrorKind::Timeout, text));
-                Err(mark_unknown_if_write::<M>(timeout.unwrap_or_else(|| store.shutdown_error())))
+                let error = if self.timeout.is_some() {
+                    Error::new(ErrorKind::Timeout, "the node did not respond before the deadline")
+                } else {
+                    store.shutdown_error()
+                };
+                Err(mark_unknown_if_write::<M>(error))
             });
         }
         match self.start_blocking()? {
@@ -187,12 +195,15 @@ impl<M: Method> MethodCall<M> {
             }
             return self.poll_receiver(context);
         }
+
         let result = self.poll_receiver(context);
         if !matches!(self.state, MethodCallState::Batching(_)) {
             return result;
         }
-        // No response has arrived yet, so run the event loop for all requests of the batch. With a
-        // response, this call returns early, so that the caller's next request can join the batch.
+
+        // No response has arrived yet, so `take_receiver` runs the event loop for all requests of
+        // the batch. A call that has its response returns above without running the event loop, so
+        // that the caller's next request can join the batch.
         if let Some(receiver) = self.take_receiver() {
             self.state = MethodCallState::Waiting(receiver);
         }
@@ -251,7 +262,9 @@ impl<M: Method> MethodCall<M> {
         match result {
             Ok(response) => {
                 let response = response?;
-                self.store.scope().fences().try_for_each(|it| it.check_response(&response))?;
+                for fence in self.store.scope().fences() {
+                    fence.check_response(&response)?;
+                }
                 let response = FromResponse::from_response(response);
                 self.method.finish(&self.store, response.map_err(mark_unknown_if_write::<M>)?)
             }
@@ -320,7 +333,7 @@ impl SubmitContext<'_> {
 
 /// Marks the outcome as unknown if the request is a write.
 ///
-/// Only for errors that occur after the request was submitted.
+/// Use this only for errors that occur after the request was submitted.
 fn mark_unknown_if_write<M: Method>(error: Error) -> Error {
     if M::IS_WRITE { error.with_unknown_outcome() } else { error }
 }

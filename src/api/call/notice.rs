@@ -1,11 +1,12 @@
 //! Futures for events that a caller can only wait for.
 
-use crate::api::Store;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
+
+use crate::api::Store;
 
 /// A future that completes after an event, such as the loss of a lock.
 ///

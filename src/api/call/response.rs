@@ -12,15 +12,15 @@ use crate::base::sync::oneshot::{AsyncReceiver, RecvError};
 use crate::base::vec_map::VecMap;
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
-use crate::requests::{ChunkPage, Response};
-use crate::requests::{LeaseOpened, LeaseState};
+use crate::requests::{ChunkPage, LeaseOpened, LeaseState, Response};
 use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::LeasePage;
 use crate::state_machine::txn::TxnCommandResponse;
 
 /// The content of one kind of response.
 pub(crate) trait FromResponse: Sized + Unpin {
-    /// Fails for any other kind, which only a faulty member can send to a client.
+    /// Extracts the content. Fails if the response is of another kind, which happens only if a
+    /// faulty member responds to a client.
     fn from_response(response: Response) -> Result<Self>;
 }
 

@@ -1,10 +1,11 @@
-use bytes::Bytes;
-use futures_executor::block_on;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+
+use bytes::Bytes;
+use futures_executor::block_on;
 
 use crate::api::tests::fake::{
     FakeMode, FakeNode, FakeResponse, MAX_REQUEST_BYTES, MEMBER, fake_node,

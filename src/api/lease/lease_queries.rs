@@ -13,8 +13,7 @@ use crate::api::scope::Scope;
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::Result;
 use crate::mvcc::{KeyRange, KeyValue, RevisionPin, STEP_KEYS};
-use crate::requests::LeaseState;
-use crate::requests::{Lookup, Request};
+use crate::requests::{LeaseState, Lookup, Request};
 use crate::state_machine::LeaseKeys;
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
 
@@ -80,10 +79,12 @@ impl Method for TimeToLiveMethod {
     const IS_WRITE: bool = false;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        let lease = self.lease;
-        let with_keys = self.keys;
         let filter = LeaseFilter { keys: None, ..context.store.scope().lease_filter() };
-        context.submit(Request::lookup(Lookup::Lease { lease, filter, with_keys }))
+        context.submit(Request::lookup(Lookup::Lease {
+            lease: self.lease,
+            filter,
+            with_keys: self.keys,
+        }))
     }
 
     fn finish(&mut self, store: &Store, state: LeaseState) -> Result<Steps<TimeToLiveResponse>> {
@@ -91,7 +92,8 @@ impl Method for TimeToLiveMethod {
         let header = Header::new(store, revision);
         let id = self.lease;
         let scope = store.scope().clone();
-        let (granted, remaining) = info.map(|info| (info.granted_ttl, info.remaining_ttl)).unzip();
+        let granted = info.as_ref().map(|info| info.granted_ttl);
+        let remaining = info.as_ref().map(|info| info.remaining_ttl);
         let respond = move |keys| TimeToLiveResponse { header, id, granted, remaining, keys };
         Ok(match keys {
             LeaseKeys::Listed(keys) => {
@@ -105,13 +107,15 @@ impl Method for TimeToLiveMethod {
     }
 }
 
-/// Removes the prefix from a key of a lease. Fails if the handle may not read it.
+/// Removes the prefix from a key of a lease. Fails if the handle may not read the key.
 fn visible_key(scope: &Scope, key: &Bytes) -> Result<Bytes> {
-    // The error must not reveal the key.
-    match scope.access().filter(|access| !access.can_read(&KeyRange::key(key))) {
-        Some(access) => Err(access.denied("read all keys of the lease")),
-        None => Ok(scope.strip_key(key)),
+    if let Some(access) = scope.access()
+        && !access.can_read(&KeyRange::key(key))
+    {
+        // The error must not reveal the key.
+        return Err(access.denied("read all keys of the lease"));
     }
+    Ok(scope.strip_key(key))
 }
 
 /// Searches the whole scope for the keys of a lease.

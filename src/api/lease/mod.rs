@@ -2,16 +2,15 @@
 //!
 //! The state machine defines what a lease is and when it expires (`state_machine/lease.rs`).
 //! `requests/leases/managed.rs` computes how long the holder of a lease can rely on it. This module
-//! contains only the requests. `api/session.rs` contains sessions, whose leases the node
-//! renews.
+//! contains only the requests. `api/session.rs` contains sessions, whose leases the backend renews.
 //!
 //! # Invariants
 //!
 //! - A TTL is rounded up to whole milliseconds and raised to the minimum before it is proposed.
 //!   Every member uses the proposed TTL unchanged.
-//! - A request through a scoped handle reaches only the leases of its scope. Writes check this when
-//!   they are applied, and reads when they are executed. Lease ids are unique in the whole store,
-//!   not only in a scope.
+//! - A request through a scoped handle reaches only the leases of its scope. The state machine
+//!   checks this when it applies a write, and the member when it executes a read. Lease ids are
+//!   unique in the whole store, not only in a scope.
 
 mod lease_queries;
 #[cfg(test)]
@@ -102,9 +101,8 @@ impl Method for GrantMethod {
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
         let ttl = effective_ttl(self.ttl, context.store.limits().min_ttl)?;
-        let lease = self.lease;
         let scope = context.store.scope().lease_scope();
-        context.write(&Command::Grant { lease, ttl, scope, process: None })
+        context.write(&Command::Grant { lease: self.lease, ttl, scope, process: None })
     }
 
     fn finish(&mut self, store: &Store, response: CommandResponse) -> Result<Steps<GrantResponse>> {
@@ -136,10 +134,12 @@ pub(crate) fn revoke(store: &Store, lease: LeaseId) -> Call<RevokeResponse> {
 /// Creates a call that renews a lease once.
 pub(crate) fn keep_alive(store: &Store, lease: LeaseId) -> Call<KeepAliveResponse> {
     Call::new(store, async move |context| {
-        let response = if context.store.scope().with_fence(None) == Scope::default() {
+        let is_plain_handle = context.store.scope().with_fence(None) == Scope::default();
+        let response = if is_plain_handle {
             context.submit_write(Request::KeepAlive(lease)).await?
         } else {
-            // A shared log entry checks no scope or access, so this renewal has its own entry.
+            // The backend combines the renewals of plain handles into one log entry, which checks
+            // no scope and no access. So this renewal needs an entry of its own.
             context.write(&renew_command(&context.store, lease)).await?
         };
         match response {

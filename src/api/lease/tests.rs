@@ -1,6 +1,7 @@
-use futures_executor::block_on;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures_executor::block_on;
 
 use crate::api::Store;
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, MIN_TTL, fake_node};
@@ -126,9 +127,9 @@ fn time_to_live_is_empty_for_an_unknown_lease() {
     assert_eq!((plain.id, plain.header.revision), (lease, Revision::new(3)));
     assert_eq!(store.time_to_live(lease).keys().wait().unwrap().keys, ["a/1", "b"]);
     let log = node.take_log().join("\n");
-    let look = format!("lease info of {lease},");
-    let keys = format!("lease info of {lease} and its keys");
-    assert!(log.contains(&look) && log.contains(&keys), "{log}");
+    let without_keys = format!("lease info of {lease},");
+    let with_keys = format!("lease info of {lease} and its keys");
+    assert!(log.contains(&without_keys) && log.contains(&with_keys), "{log}");
 
     let nothing = store.time_to_live(id(99)).keys().wait().unwrap();
     assert_eq!((nothing.id, nothing.granted, nothing.remaining), (id(99), None, None));
@@ -153,7 +154,8 @@ fn leases_are_listed_in_the_order_in_which_they_end() {
 fn a_lease_belongs_to_the_scope_of_its_grant() {
     let (_, store) = node();
     let inside = store.scoped("a/");
-    let [all, own] = [&store, &inside].map(|store| store.grant(secs(10)).wait().unwrap().id);
+    let all = store.grant(secs(10)).wait().unwrap().id;
+    let own = inside.grant(secs(10)).wait().unwrap().id;
     inside.put("k", "1").lease(own).wait().unwrap();
     for key in ["b", "a/"] {
         assert!(store.put(key, "1").lease(own).wait().unwrap_err().is_lease_not_found(), "{key}");

@@ -241,8 +241,15 @@ impl HandleTester {
         let lease = LeaseId::new(SESSION_LEASE);
         store.grant(ttl).id(lease).wait().unwrap();
         let session = store.session(ttl).lease(lease).wait().unwrap();
-        let (guards, leaderships) = Default::default();
-        Self { store, base, watcher, cache, session, guards, leaderships }
+        Self {
+            store,
+            base,
+            watcher,
+            cache,
+            session,
+            guards: RefCell::default(),
+            leaderships: RefCell::default(),
+        }
     }
 
     fn relative_revision(&self, revision: Revision) -> u64 {

@@ -1,6 +1,7 @@
-use futures_executor::block_on;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures_executor::block_on;
 
 use crate::api::tests::fake::stepping::poll_once;
 use crate::api::tests::fake::{
@@ -122,10 +123,10 @@ fn a_session_that_is_over_has_no_deadline_in_the_future() {
 #[test]
 fn the_node_revokes_if_the_session_could_not() {
     let (node, store) = node();
-    let sessions = [open(&store), open(&store)];
-    let lease = sessions[0].lease();
+    let dropped = open(&store);
+    let orphan = open(&store);
+    let lease = dropped.lease();
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
-    let [dropped, orphan] = sessions;
     drop(dropped);
     orphan.orphan();
     assert_eq!(node.take_leases_to_revoke(), [lease]);
@@ -141,7 +142,8 @@ fn the_end_of_a_session_keeps_a_new_lease_with_the_same_id() {
         store.grant(secs(9)).id(lease).wait().unwrap();
         lease
     };
-    let [closed, dropped] = [open(&store), open(&store)];
+    let closed = open(&store);
+    let dropped = open(&store);
     let leases = [grant_again(&closed), grant_again(&dropped)];
     closed.close().wait().unwrap();
     node.set_mode(FakeMode::RespondAtOnce);
@@ -160,12 +162,12 @@ fn a_session_whose_request_was_dropped_is_closed() {
     assert!(poll_once(&mut opening).is_none());
     drop(opening);
     node.respond();
-    let managed_lease = node.managed_leases();
+    let managed_leases = node.managed_leases();
     assert!(
-        managed_lease.len() == 1 && managed_lease[0].has_ended(node.now()),
+        managed_leases.len() == 1 && managed_leases[0].has_ended(node.now()),
         "it is not renewed"
     );
-    assert_eq!(node.take_leases_to_revoke(), [managed_lease[0].lease()]);
+    assert_eq!(node.take_leases_to_revoke(), [managed_leases[0].lease()]);
 }
 
 /// REC-1

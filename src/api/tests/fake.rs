@@ -2,11 +2,12 @@
 
 pub(crate) mod stepping;
 
-use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 
 use crate::api::Store;
 use crate::base::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
@@ -17,16 +18,14 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::{NotifyBudget, WatchHub, WatchSource};
 use crate::mvcc::{GcLimits, MvccReader};
 use crate::requests::{
-    Backend, BackendInfo, Limits, LocalData, Lookup, Request, Response, ResponseSender, Scheduler,
-    Submission, SubmitMode,
-};
-use crate::requests::{
-    LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, ManagedLease, ManagedLeaseId,
-    PendingDeletion, UnclaimedLease, deadline,
+    Backend, BackendInfo, LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, Limits,
+    LocalData, Lookup, ManagedLease, ManagedLeaseId, PendingDeletion, Request, Response,
+    ResponseSender, Scheduler, Submission, SubmitMode, UnclaimedLease, deadline,
 };
 use crate::state_machine::lease::{Lease, LeaseFilter};
 use crate::state_machine::{
-    Command, CommandResponse, Genesis, Member, Origin, Rejection, StateMachine, set_origin,
+    Command, CommandResponse, Genesis, LeaseKeys, Member, Origin, Rejection, StateMachine,
+    set_origin,
 };
 
 pub const MEMBER: NodeId = NodeId::new(7);
@@ -88,7 +87,8 @@ struct FakeNodeState {
     /// The leases to revoke and the keys to delete, as reported by the owners of managed leases.
     releases: Arc<LeaseReleases>,
     timers: Vec<(Instant, ResponseSender)>,
-    /// The consumers that wait for a job, with their queues. A ready job wakes all of them.
+    /// The consumers that wait for a job, with their queues. A ready job wakes all consumers of its
+    /// queue.
     job_waiters: Vec<(Bytes, ResponseSender)>,
     /// Responses to send after the lock is released, because receivers may submit new requests.
     responses: Vec<(ResponseSender, Result<Response>)>,
@@ -116,6 +116,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
     let members = vec![member];
     let machine = StateMachine::new(Genesis { cluster, members, metadata, ..Genesis::default() });
     let reader = machine.reader();
+
     let state = FakeNodeState {
         machine,
         mode,
@@ -132,6 +133,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         last_sequence: 0,
         log: Vec::new(),
     };
+
     let watch_hub = Arc::new(WatchHub::new(reader.clone()));
     watch_hub.set_leader(true, false);
     let fake = Arc::new(FakeNode {
@@ -323,12 +325,15 @@ impl FakeNodeState {
             && let Lookup::AwaitJob(queue) = &**lookup
         {
             self.job_waiters.push((queue.clone(), response));
-            return self.wake_job_waiters();
+            self.wake_job_waiters();
+            return;
         }
+        if matches!(request, Request::Timer) {
+            self.timers.push((self.now.after(timeout), response));
+            return;
+        }
+
         let result = match self.response.clone() {
-            _ if matches!(request, Request::Timer) => {
-                return self.timers.push((self.now.after(timeout), response));
-            }
             FakeResponse::Command(applied) if is_write => Ok(Response::Applied(applied)),
             FakeResponse::Normal | FakeResponse::Command(_) => Ok(self.execute(request)),
             FakeResponse::Fail(kind) => Err(Error::new(kind, "injected error")),
@@ -362,8 +367,11 @@ impl FakeNodeState {
         match lookup {
             Lookup::Lease { lease, filter, with_keys } => {
                 let info = self.lease_info(lease, &filter);
-                let keys = (with_keys && info.is_some()).then(|| machine.lease_keys(lease));
-                let keys = keys.transpose().unwrap().unwrap_or_default();
+                let keys = if with_keys && info.is_some() {
+                    machine.lease_keys(lease).unwrap()
+                } else {
+                    LeaseKeys::default()
+                };
                 Response::Lease(LeaseState { revision, info, keys })
             }
             Lookup::Leases { filter, after } => {
@@ -435,10 +443,12 @@ impl FakeNodeState {
             kind: EntryKind::Normal,
             data: payload.freeze(),
         };
+
         let applied = self.machine.apply(&entry).unwrap();
         self.machine.publish();
         if applied.response == CommandResponse::Postponed {
-            // As a leader does, make the clock current for the jobs.
+            // A command for a job needs a current lease clock. Like a leader, apply a tick first,
+            // and then the command again.
             self.apply(Command::Tick { advance: 0 }.encode());
             return self.apply(entry.data.into());
         }
@@ -516,10 +526,14 @@ impl Backend for FakeNode {
     }
 
     fn info(&self) -> BackendInfo {
-        let cluster = ClusterId::new(9);
-        let term = Term::new(3);
-        let revision = self.revision();
-        BackendInfo { format: Format::FIRST, cluster, member: MEMBER, term, revision, client: None }
+        BackendInfo {
+            format: Format::FIRST,
+            cluster: ClusterId::new(9),
+            member: MEMBER,
+            term: Term::new(3),
+            revision: self.revision(),
+            client: None,
+        }
     }
 
     fn limits(&self) -> Limits {

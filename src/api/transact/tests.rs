@@ -77,15 +77,21 @@ fn a_change_of_a_read_or_written_key_is_a_conflict() {
     let read = async |tx: &mut Transaction| tx.get("a").await.and_then(|_| tx.put("x", "1"));
     let put = |key: &'static str| {
         let store = store.clone();
-        move || drop(store.put(key, "new").wait().unwrap())
+        move || {
+            store.put(key, "new").wait().unwrap();
+        }
     };
     assert_eq!(count_attempts(&store, level, || (), read), 1);
     assert_eq!(count_attempts(&store, level, put("b"), read), 1, "another key");
     assert_eq!(count_attempts(&store, level, put("a"), read), 2, "read");
     assert_eq!(count_attempts(&store, level, put("x"), read), 2, "written");
-    let delete = || drop(store.delete("a").wait().unwrap());
+    let delete = || {
+        store.delete("a").wait().unwrap();
+    };
     assert_eq!(count_attempts(&store, level, delete, read), 2, "REC-34");
-    let delete = || drop(store.delete("x").wait().unwrap());
+    let delete = || {
+        store.delete("x").wait().unwrap();
+    };
     assert_eq!(
         count_attempts(&store, level, delete, read),
         2,
@@ -94,14 +100,16 @@ fn a_change_of_a_read_or_written_key_is_a_conflict() {
     assert_eq!(count_attempts(&store, level, put("a"), read), 2, "missing when read, then created");
 }
 
-/// REC-30: Also REC-32.
+/// REC-30, REC-32
 #[test]
 fn weaker_levels_check_less() {
     let (_, store) = filled_node();
     let read = async |tx: &mut Transaction| tx.get("a").await.and_then(|_| tx.put("x", "1"));
     let put = |key: &'static str| {
         let store = store.clone();
-        move || drop(store.put(key, "new").wait().unwrap())
+        move || {
+            store.put(key, "new").wait().unwrap();
+        }
     };
     assert_eq!(count_attempts(&store, Isolation::Serializable, put("x"), read), 1);
     assert_eq!(count_attempts(&store, Isolation::Serializable, put("a"), read), 2);
@@ -146,11 +154,15 @@ fn any_change_in_a_range_that_was_read_is_a_conflict() {
     let read = async |tx: &mut Transaction| tx.range("a".."m").await.and_then(|_| tx.put("x", "1"));
     let put = |key: &'static str| {
         let store = store.clone();
-        move || drop(store.put(key, "new").wait().unwrap())
+        move || {
+            store.put(key, "new").wait().unwrap();
+        }
     };
     assert_eq!(count_attempts(&store, level, put("c"), read), 2, "a key was created");
     assert_eq!(count_attempts(&store, level, put("b"), read), 2, "a key was changed");
-    let delete = || drop(store.delete("b").wait().unwrap());
+    let delete = || {
+        store.delete("b").wait().unwrap();
+    };
     assert_eq!(count_attempts(&store, level, delete, read), 2, "a key was deleted");
     assert_eq!(count_attempts(&store, level, put("m"), read), 1, "after the end of the range");
 }

@@ -52,6 +52,7 @@ pub struct Transaction {
     revision: Revision,
     /// The keys that were read, with their modification revision. 0 if the key did not exist.
     reads: BTreeMap<Bytes, Revision>,
+    /// The ranges that were read. Like all keys here, they include the prefix of the scope.
     ranges: Vec<KeyRange>,
     writes: BTreeMap<Bytes, BufferedWrite>,
     /// The jobs to enqueue, in order.
@@ -125,7 +126,7 @@ impl Transaction {
         self.read_range(range.into(), false).await
     }
 
-    /// Like [`range`](Self::range). Reserved keys that are skipped cause no conflict.
+    /// Like [`range`](Self::range), but can skip reserved keys, which then cause no conflict.
     pub(in crate::api) async fn read_range(
         &mut self,
         range: KeyRange,
@@ -140,19 +141,30 @@ impl Transaction {
             self.reads.insert(key.clone(), kv.mod_revision());
             result.insert(key, kv.value_bytes());
         }
+
+        // Apply the buffered writes to the result.
         for (key, write) in self.writes.iter().filter(|(key, _)| range.contains(key)) {
             match write {
-                BufferedWrite::Put(value, _) => drop(result.insert(key.clone(), value.clone())),
-                BufferedWrite::Delete => drop(result.remove(key)),
+                BufferedWrite::Put(value, _) => {
+                    result.insert(key.clone(), value.clone());
+                }
+                BufferedWrite::Delete => {
+                    result.remove(key);
+                }
             }
         }
+
+        // Record the range for the commit. If the read has skipped the reserved keys, record only
+        // the parts before and after them.
         let scope = self.store.scope();
         let reserved = scope.full_range(KeyRange::prefix(RESERVED_MARKER))?;
         if skips_reserved && range.single().is_none() && range.contains(reserved.start()) {
             let (start, end) = range.to_wire();
             let (gap_start, gap_end) = reserved.to_wire();
             self.ranges.push(KeyRange::from_wire(start, gap_start));
-            self.ranges.extend(range.contains(&gap_end).then(|| KeyRange::from_wire(gap_end, end)));
+            if range.contains(&gap_end) {
+                self.ranges.push(KeyRange::from_wire(gap_end, end));
+            }
         } else {
             self.ranges.push(range);
         }
@@ -237,9 +249,11 @@ impl Transaction {
             Some(timeout) => request.with_timeout(timeout),
             None => request,
         };
-        request.await.inspect_err(|error| {
+        let result = request.await;
+        if let Err(error) = &result {
             self.failed_read.get_or_insert_with(|| error.duplicate());
-        })
+        }
+        result
     }
 
     /// Reads the keys that are only written, to compare their exact modification revisions.
@@ -284,8 +298,12 @@ impl Transaction {
         };
         match reads {
             Ok(()) => Ok(Some(self.into_command(isolation))),
-            // The response to an empty read tells a client a newer revision for the next attempt.
-            Err(error) if error.is_compacted() => self.read_keys(&[]).await.map(|_| None),
+            Err(error) if error.is_compacted() => {
+                // From the response to an empty read, a client learns a newer revision for the
+                // next attempt.
+                self.read_keys(&[]).await?;
+                Ok(None)
+            }
             Err(error) => Err(error),
         }
     }
@@ -300,7 +318,8 @@ impl Transaction {
             });
         };
         if isolation != Isolation::ReadCommitted {
-            // Detects puts in the range. The comparisons of single keys detect deletions.
+            // The condition on a range detects puts in the range. The conditions on the keys that
+            // were read also detect deletions.
             for range in self.ranges {
                 add_compare(range, CompareOperator::Less, self.revision.next());
             }
@@ -308,6 +327,7 @@ impl Transaction {
                 add_compare(KeyRange::key(key), CompareOperator::Equal, mod_revision);
             }
         }
+
         let success = self.writes.into_iter().map(|(key, write)| match write {
             BufferedWrite::Put(value, lease) => {
                 OpCommand::Put(PutCommand { lease, ..PutCommand::new(key, value) })

@@ -39,7 +39,7 @@ pub(crate) enum TxnRequest {
 pub(crate) struct TxnMethod {
     /// Set when the write starts, if it has a timeout of its own.
     deadline: Option<Instant>,
-    /// If this is an error, `start` returns it.
+    /// The transaction, or the reason why it is invalid. `start` fails with that error.
     txn: Result<TxnCommand>,
 }
 
@@ -55,9 +55,12 @@ impl TxnRequest {
     ) -> Self {
         fn call<M: Method>(store: &Store, method: M, timeout: Option<Duration>) -> MethodCall<M> {
             let mut call = MethodCall::new(store, method);
-            timeout.into_iter().for_each(|timeout| call.set_timeout(timeout));
+            if let Some(timeout) = timeout {
+                call.set_timeout(timeout);
+            }
             call
         }
+
         let max_ops = store.limits().max_txn_ops;
         let txn = txn.and_then(|txn| txn.check(max_ops, store.scope().prefix_len()).map(|()| txn));
         match txn {
@@ -67,11 +70,8 @@ impl TxnRequest {
             Ok(_) if freshness != Freshness::default() => {
                 let text = "serializable, at_least and max_staleness require a read-only \
                             transaction on a handle that is not fenced";
-                Self::Write(call(
-                    store,
-                    TxnMethod { txn: Err(Error::invalid(text)), deadline: None },
-                    timeout,
-                ))
+                let method = TxnMethod { txn: Err(Error::invalid(text)), deadline: None };
+                Self::Write(call(store, method, timeout))
             }
             txn => Self::Write(call(store, TxnMethod { txn, deadline: None }, timeout)),
         }
@@ -123,7 +123,7 @@ impl TxnCall {
         let mut reads = RangeReads::default();
         let revision = response.revision;
         let failed = |cause| read_failed(revision, cause);
-        while !reads.complete(&mut response, &mut { STEP_KEYS }).map_err(failed)? {}
+        while !run_read_step(&mut reads, &mut response).map_err(failed)? {}
         response.for_each_kv(&mut |kv| *kv = kv.clone().without_value());
         self.convert_response(response)
     }
@@ -169,7 +169,9 @@ fn txn_response(response: CommandResponse) -> Result<TxnCommandResponse> {
     }
 }
 
-/// Runs the first step of the reads that the state machine has deferred, and returns the others.
+/// Runs the first step of the reads that the state machine has deferred to the caller.
+///
+/// Returns the remaining steps.
 pub(crate) fn complete_reads(
     store: &Store,
     mut response: TxnCommandResponse,
@@ -178,14 +180,15 @@ pub(crate) fn complete_reads(
     let mut reads = RangeReads::default();
     let revision = response.revision;
     let failed = move |cause| read_failed(revision, cause);
-    let mut is_complete = reads.complete(&mut response, &mut { STEP_KEYS }).map_err(failed)?;
+    let mut is_complete = run_read_step(&mut reads, &mut response).map_err(failed)?;
     let Some(mut oldest) = reads.oldest_revision() else { return Ok(Steps::Done(response)) };
+
     let store = store.clone();
     let steps = async move {
         while !is_complete {
             yield_now().await;
             store.provide_values(&mut reads, oldest, deadline).await?;
-            is_complete = reads.complete(&mut response, &mut { STEP_KEYS })?;
+            is_complete = run_read_step(&mut reads, &mut response)?;
             oldest = reads.oldest_revision().unwrap_or(oldest);
         }
         let missing = store.response_reader()?.fill_cached(oldest, &mut response)?;
@@ -194,9 +197,15 @@ pub(crate) fn complete_reads(
     Ok(Steps::of(async move { steps.await.map_err(failed) }))
 }
 
+/// Runs one step of the deferred reads. Returns whether all of them are complete.
+fn run_read_step(reads: &mut RangeReads, response: &mut TxnCommandResponse) -> Result<bool> {
+    let mut budget = STEP_KEYS;
+    reads.complete(response, &mut budget)
+}
+
 /// Returns the error for a deferred read that has failed.
 fn read_failed(revision: Revision, cause: Error) -> Error {
-    // The usual kinds of these errors would tell the caller that nothing was written.
+    // The kind of `cause`, such as `Compacted`, would tell the caller that nothing was written.
     let text = format!("the transaction was applied at revision {revision}, but a read failed");
     Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
 }

@@ -101,10 +101,10 @@ impl Compare {
         Self::first_attribute(keys.into(), None)
     }
 
+    /// Checks the value of the first attribute in `range`. `None` means that there is none.
     fn first_attribute(range: KeyRange, value: Option<Bytes>) -> Self {
-        let operator = CompareOperator::Equal;
         let target = CompareTarget::Attribute(value);
-        Self { inner: txn::CompareCondition { range, operator, target } }
+        Self { inner: txn::CompareCondition { range, operator: CompareOperator::Equal, target } }
     }
 
     pub(super) fn to_command(&self, scope: &Scope) -> Result<txn::CompareCondition> {

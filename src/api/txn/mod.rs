@@ -133,11 +133,14 @@ impl TxnOp {
 
 impl Txn {
     pub(crate) fn new(store: &Store) -> Self {
-        let op = TxnOp::default();
-        let freshness = Freshness::default();
-        let timeout = None;
-        let request = None;
-        Self { call: TxnCall { store: store.clone(), op, freshness, timeout, request } }
+        let call = TxnCall {
+            store: store.clone(),
+            op: TxnOp::default(),
+            freshness: Freshness::default(),
+            timeout: None,
+            request: None,
+        };
+        Self { call }
     }
 
     /// Adds one condition, or a list of conditions such as an array, a `Vec` or an `Option`.

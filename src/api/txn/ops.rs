@@ -1,4 +1,11 @@
 //! The operations of a transaction.
+//!
+//! All operations have the type [`Op`], because programs build transactions in loops, and from
+//! lists that mix kinds of operations. If the types of the operations determined the type of the
+//! response, each `then` would change the type of the transaction: a loop would not compile, and
+//! errors would show nested tuples. The cost is that two mistakes fail only at run time, with
+//! `is_invalid`: an option on the wrong kind of operation, and a getter for the wrong kind of
+//! response.
 
 use std::sync::Arc;
 
@@ -38,7 +45,8 @@ use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand
 #[must_use = "an operation does nothing unless it is part of a transaction"]
 pub struct Op {
     pub(super) kind: OpKind,
-    /// The handle of the request that has become this operation.
+    /// The handle of the request that was converted to this operation. `None` if the operation
+    /// was created directly, and so uses the handle of its transaction.
     pub(super) store: Option<Store>,
 }
 
@@ -70,9 +78,12 @@ impl PutOp {
         }
         put.check_keeps_nothing()?;
         let compares = vec![Compare::absent(&self.put.key).to_command(scope)?];
-        let read = put.prev.then(|| OpCommand::Range(Query::new(KeyRange::key(&put.key))));
+        let failure = if put.prev {
+            vec![OpCommand::Range(Query::new(KeyRange::key(&put.key)))]
+        } else {
+            Vec::new()
+        };
         let success = vec![OpCommand::Put(put)];
-        let failure = Vec::from_iter(read);
         Ok(OpCommand::Txn(TxnCommand { compares, success, failure }))
     }
 }
@@ -117,12 +128,14 @@ impl Op {
         Self { kind, store: None }
     }
 
-    /// Returns a change of a job. Unless it is an enqueue, the caller receives no response to it.
+    /// Returns an operation that changes a job.
+    ///
+    /// Only an enqueue has an entry in the responses of the transaction.
     pub(crate) fn of_job(command: JobCommand) -> Self {
         Self::new(OpKind::Job(command))
     }
 
-    /// Converts a request of a queue. The transaction fails if `command` does.
+    /// Converts a request of a queue. If `command` fails, the transaction fails with its error.
     pub(crate) fn of_job_request<M: Method>(
         request: &MethodCall<M>,
         command: impl FnOnce(&M) -> Result<JobCommand>,
@@ -130,6 +143,8 @@ impl Op {
         Self::of_request(request, |method| command(method).map(OpKind::Job))
     }
 
+    /// Converts a request to an operation. If the request has started or `kind` fails, the
+    /// transaction fails.
     pub(in crate::api) fn of_request<M: Method>(
         request: &MethodCall<M>,
         kind: impl FnOnce(&M) -> Result<OpKind>,
@@ -152,6 +167,9 @@ impl Op {
         self
     }
 
+    /// Makes the transaction fail, because `option` applies only to `kinds` of operations.
+    ///
+    /// An earlier error of the operation is kept.
     fn refuse_option(mut self, option: &str, kinds: &str) -> Self {
         if !matches!(self.kind, OpKind::Failed(_)) {
             let text = format!("the option {option} is only for {kinds}: remove the option");
@@ -162,7 +180,9 @@ impl Op {
 
     /// Returns the command with which the operation is part of a transaction of `txn_store`.
     pub(in crate::api) fn to_command(&self, txn_store: &Store) -> Result<OpCommand> {
-        self.store.iter().try_for_each(|store| check_handle(store, txn_store))?;
+        if let Some(store) = &self.store {
+            check_handle(store, txn_store)?;
+        }
         let scope = self.store.as_ref().unwrap_or(txn_store).scope();
         Ok(match &self.kind {
             OpKind::Put(put) => put.to_command(scope)?,
@@ -187,13 +207,13 @@ impl Op {
 
 /// Checks that a request of `store` can be part of a transaction of `txn_store`.
 fn check_handle(store: &Store, txn_store: &Store) -> Result<()> {
-    if !store.is_on_node_of(txn_store) {
+    if !store.shares_backend_with(txn_store) {
         return Err(Error::invalid(
             "an operation belongs to a different node than its transaction",
         ));
     }
     if let Some(fence) = store.scope().fence()
-        && !txn_store.scope().fences().any(|it| it == fence)
+        && !txn_store.scope().fences().any(|txn_fence| txn_fence == fence)
     {
         return Err(Error::invalid(
             "an operation has a fence that its transaction lacks: create the transaction through \
@@ -289,20 +309,26 @@ impl<T: Into<Op>> IntoOps for T {
 
 impl<T: IntoOps> IntoOps for Option<T> {
     fn append_to(self, ops: &mut Vec<Op>) {
-        self.into_iter().for_each(|part| part.append_to(ops));
+        if let Some(part) = self {
+            part.append_to(ops);
+        }
     }
 }
 
 impl<T: IntoOps> IntoOps for Vec<T> {
     fn append_to(self, ops: &mut Vec<Op>) {
         ops.reserve(self.len());
-        self.into_iter().for_each(|part| part.append_to(ops));
+        for part in self {
+            part.append_to(ops);
+        }
     }
 }
 
 impl<T: IntoOps, const N: usize> IntoOps for [T; N] {
     fn append_to(self, ops: &mut Vec<Op>) {
-        self.into_iter().for_each(|part| part.append_to(ops));
+        for part in self {
+            part.append_to(ops);
+        }
     }
 }
 

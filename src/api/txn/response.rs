@@ -77,9 +77,11 @@ impl TxnResponse {
             let text = "too few responses to the operations of a transaction";
             return Err(Error::corrupt(text).with_unknown_outcome());
         }
+
+        // The caller receives no response for an operation that ends a claim, such as an ack.
         let is_ack = |op: &Op| matches!(&op.kind, OpKind::Job(job) if job.new_job().is_none());
         let responses = ops.iter().zip(responses).filter(|(op, _)| !is_ack(op));
-        let responses = responses.map(|(op, it)| OpResponse::new(op, store, it));
+        let responses = responses.map(|(op, response)| OpResponse::new(op, store, response));
         let responses = responses.collect::<Result<_>>()?;
         Ok(Self { header: Header::new(store, revision), responses, succeeded })
     }

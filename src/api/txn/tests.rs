@@ -234,8 +234,8 @@ fn an_invalid_transaction_is_rejected_before_it_is_submitted() {
 #[test]
 fn a_transaction_that_fails_when_applied_changes_nothing() {
     let (node, store) = filled_node();
-    let kept = store.txn().then((Op::put("c", "3"), Op::put("z", "").ignore_value())).wait();
-    let error = kept.unwrap_err();
+    let result = store.txn().then((Op::put("c", "3"), Op::put("z", "").ignore_value())).wait();
+    let error = result.unwrap_err();
     assert!(error.is_key_not_found() && !error.is_unknown(), "TXN-8, ERR-2: {error}");
     assert_eq!(store.range(..).wait().unwrap().count, 2);
     node.set_response(FakeResponse::Command(CommandResponse::Rejected(Rejection::LeaseNotFound(

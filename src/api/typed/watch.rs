@@ -203,7 +203,10 @@ impl<T> TypedEvent<T> {
     ///
     /// [`is_undecodable`](crate::Error::is_undecodable) if the codec cannot decode the value.
     pub fn value(&self) -> Result<Option<T>> {
-        (self.kind() == EventKind::Put).then(|| (self.decode)(self.kv())).transpose()
+        match self.kind() {
+            EventKind::Put => (self.decode)(self.kv()).map(Some),
+            EventKind::Delete => Ok(None),
+        }
     }
 
     /// Decodes the value before the change. Returns `None` if [`Event::prev`] does.

@@ -62,8 +62,10 @@ pub enum WatchEnd {
 /// The compaction that has ended a watcher, and a way to continue.
 #[derive(Clone, Debug)]
 pub struct WatchCompacted {
+    /// The next revision that the watcher would have delivered.
     pub(super) needed: Revision,
     pub(super) revision: Revision,
+    /// The range and the options of the watcher, for `relist`.
     pub(super) watch: Box<Watch>,
 }
 

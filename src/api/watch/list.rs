@@ -80,6 +80,18 @@ impl ListQuery {
     pub(crate) fn new(watch: Watch) -> Self {
         Self { watch, watcher: None }
     }
+
+    /// Returns the query for as many keys as the member sends at once.
+    fn first_chunk(&self) -> ChunkQuery {
+        ChunkQuery {
+            range: self.watch.spec.range.clone(),
+            at: None,
+            after: None,
+            max_keys: usize::MAX,
+            max_bytes: usize::MAX,
+            keys_only: false,
+        }
+    }
 }
 
 impl ReadQuery for ListQuery {
@@ -107,12 +119,16 @@ impl ReadQuery for ListQuery {
         Lookup::Chunk { query: self.first_chunk(), freshness }
     }
 
+    /// Takes the first chunk of a client's listing, and returns the steps that request the others.
+    ///
     /// A client reads in chunks, because the size of one response is limited.
     fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Listing>> {
         let mut watcher = self.watcher.take().expect("`prepare` has started the watcher");
         let ChunkPage { revision, mut kvs, mut more } = ChunkPage::from_response(response)?;
-        // The member keeps the later changes for the watcher while the other chunks are read.
+        // Position the watcher now, so that the member keeps the changes after `revision` while
+        // the client reads the other chunks.
         watcher.continue_after(RangePage { revision, kvs: Vec::new(), more, count: 0 });
+
         let store = store.clone();
         let first = self.first_chunk();
         let filter = self.watch.spec.filter;
@@ -127,20 +143,11 @@ impl ReadQuery for ListQuery {
                 more = page.more && !page.kvs.is_empty();
                 kvs.extend(page.kvs);
             }
+
             kvs.retain(|kv| !filter.skips_key(&first.range, kv.key()));
             let header = Header::new(&store, revision);
             let kvs = store.scope().strip_kvs(kvs);
             Ok(Listing { header, kvs, watcher })
         }))
-    }
-}
-
-impl ListQuery {
-    /// Returns the query for as many keys as the member sends at once.
-    fn first_chunk(&self) -> ChunkQuery {
-        let range = self.watch.spec.range.clone();
-        let max_keys = usize::MAX;
-        let max_bytes = usize::MAX;
-        ChunkQuery { range, at: None, after: None, max_keys, max_bytes, keys_only: false }
     }
 }

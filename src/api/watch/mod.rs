@@ -1,7 +1,8 @@
 //! The public API for watching keys.
 //!
-//! Watching is local: no request is sent, and a watcher delivers every change that becomes readable
-//! on this member after its start. `watch_hub` contains the cursors that read the store.
+//! On a node, watching is local: no request is sent, and a watcher delivers every change that
+//! becomes readable on this member after its start. `mvcc/watch/` contains the cursors that read
+//! the store. On a client, a cursor receives its events from the member.
 //!
 //! [`Watch::list`] starts a watcher, then reads the range at revision R, then makes the watcher
 //! skip everything up to R (`list.rs`). In this order no change can be missed or compacted in
@@ -35,7 +36,7 @@ pub use self::pull::{Next, WatchIter};
 pub(crate) use self::pull::{Pull, PullResult, WatchEndState, impl_stream};
 pub use self::set::{WatchSet, WatchUpdate};
 pub use self::watcher::Watcher;
-pub(crate) use self::watcher::node_end;
+pub(crate) use self::watcher::end_after_shutdown;
 
 use super::call::MethodCall;
 use super::read_query::Read;
@@ -79,7 +80,8 @@ use crate::mvcc::watch::{EventCursor, Notifier, WatchSpec};
 #[must_use = "a watch does nothing unless it is started"]
 pub struct Watch {
     store: Store,
-    /// Its range includes the prefix of a scoped handle. `start` fails if the range is invalid.
+    /// The range includes the prefix of a scoped handle. An invalid range is stored unchanged, so
+    /// that `start` fails with the error.
     spec: WatchSpec,
     id: Option<WatchId>,
 }
@@ -216,6 +218,7 @@ impl Watch {
             return Err(Error::invalid(text));
         }
         self.store.scope().check_read(range)?;
+
         let watches = self.store.backend().watches();
         if self.spec.needs_leader && !watches.has_leader() {
             return Err(Error::new(ErrorKind::Unavailable, "no leader is known to this member"));

@@ -57,7 +57,8 @@ pub trait Pull: Unpin {
         self.pull_matched(None)
     }
 
-    /// Like [`pull`](Self::pull), but the newest changes may still be missing.
+    /// Like [`pull`](Self::pull), but without first matching the newest changes with the watchers.
+    /// These changes may therefore still be missing.
     ///
     /// If there is no item, `waker` is woken when there may be one.
     fn pull_matched(&mut self, waker: Option<&Waker>) -> Result<Option<Self::Item>, WatchEnd> {
@@ -91,7 +92,8 @@ pub enum PullResult<T> {
     Item(T),
     /// No item is available now. The waker is woken when there may be one.
     Pending,
-    /// Nothing was found after much work. Other tasks should run before the next call.
+    /// The call has done much work without finding an item. The caller should let other tasks run,
+    /// and then call again.
     Yield,
     End(WatchEnd),
 }

@@ -57,15 +57,16 @@ const MAX_EMPTY_POLLS: usize = 256;
 #[must_use = "the watchers of a set end when it is dropped"]
 pub struct WatchSet {
     store: Store,
-    /// The ID that the node has assigned to `queue`.
+    /// The ID that the backend has assigned to `queue`.
     queue_id: u64,
+    /// The IDs of the watchers that may have something to deliver.
     queue: Arc<NotifierQueue>,
     watchers: BTreeMap<WatchId, WatchSetEntry>,
     /// The first candidate for the next automatic ID.
     next_id: u64,
     progress: ProgressRequest,
-    /// The lowest revision that the set of a client may report as progress. A request, a batch and
-    /// a new watcher each raise it to their revision.
+    /// The lowest revision that the set may report as progress. Only a client uses this bound. A
+    /// request for progress, a delivered batch and a new watcher each raise it to their revision.
     progress_goal: Revision,
     end_state: WatchEndState,
 }
@@ -157,7 +158,7 @@ impl WatchSet {
     /// use in this set, or if the watch belongs to another node. The set stays usable.
     #[expect(clippy::needless_pass_by_value, reason = "allows `add(store.watch(..))`")]
     pub fn add(&mut self, watch: Watch) -> crate::Result<WatchId> {
-        if !watch.store.is_on_node_of(&self.store) {
+        if !watch.store.shares_backend_with(&self.store) {
             return Err(Error::invalid("the watch and the set belong to different nodes"));
         }
         let id = match watch.id {
@@ -167,11 +168,13 @@ impl WatchSet {
             Some(id) => id,
             None => self.unused_id(),
         };
+
         let notifier = Notifier::Shared(Arc::clone(&self.queue), id.get());
         let mut cursor = watch.open_cursor(notifier)?;
         // Makes the watcher idle if there is nothing for it yet, or else queues it.
         cursor.idle_or_notify(cursor.created_revision());
         self.progress_goal = self.progress_goal.max(cursor.created_revision());
+
         if watch.id.is_none() {
             self.next_id = id.get() + 1;
         }
@@ -262,7 +265,7 @@ impl WatchSet {
 
     /// Returns a progress notification if one is requested and all watchers are up to date.
     ///
-    /// Must be called when the queue is empty.
+    /// The queue must be empty when this is called.
     fn take_progress(&mut self) -> Option<WatchUpdate> {
         if self.watchers.is_empty() {
             self.progress = ProgressRequest::NotRequested;
@@ -270,6 +273,7 @@ impl WatchSet {
         if self.progress == ProgressRequest::NotRequested {
             return None;
         }
+
         let watches = self.store.backend().watches();
         // No watcher has delivered an event after this revision, so a notification can report it.
         let matched = match self.progress {
@@ -277,15 +281,18 @@ impl WatchSet {
             _ => watches.catch_up(),
         };
         self.progress_goal = matched;
+
+        // Check a watcher that has blocked the request first, which avoids a pass over all others.
         if let ProgressRequest::BlockedBy(id) = self.progress {
-            let entry = self.watchers.get_mut(&id);
-            if entry.is_some_and(|entry| {
-                entry.cursor.idle_or_notify(matched) == WatchProgress::NotStarted
-            }) {
-                return None;
+            if let Some(entry) = self.watchers.get_mut(&id) {
+                let progress = entry.cursor.idle_or_notify(matched);
+                if progress == WatchProgress::NotStarted {
+                    return None;
+                }
             }
             self.progress = ProgressRequest::Requested;
         }
+
         let mut all_up_to_date = true;
         for (id, entry) in &mut self.watchers {
             match entry.cursor.idle_or_notify(matched) {
@@ -311,7 +318,7 @@ impl Pull for WatchSet {
     fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<WatchUpdate> {
         for _ in 0..MAX_EMPTY_POLLS {
             if self.store.backend().watches().is_shut_down() {
-                return PullResult::End(watcher::node_end(&self.store));
+                return PullResult::End(watcher::end_after_shutdown(&self.store));
             }
             if let Some(id) = self.queue.next(waker) {
                 match self.poll_watcher(WatchId::new(id), waker) {

@@ -62,16 +62,22 @@ fn a_reader_with_nothing_to_read_does_not_delay_gc() {
     let collect = |last: u64| {
         store.compact(rev(last)).wait().unwrap();
         // Each GC pass advances only one of the two watchers that start in the past.
-        (0..3).for_each(|_| node.collect_garbage(u64::MAX));
+        for _ in 0..3 {
+            node.collect_garbage(u64::MAX);
+        }
         node.collected()
     };
-    (5..=14).for_each(|_| put(&store, "other", "y"));
+    for _ in 5..=14 {
+        put(&store, "other", "y");
+    }
     assert_eq!(collect(14), Some(rev(14)));
 
     for key in ["b", "a", "p1"] {
         put(&store, key, "z");
     }
-    (18..=20).for_each(|_| put(&store, "other", "y"));
+    for _ in 18..=20 {
+        put(&store, "other", "y");
+    }
     assert_eq!(collect(20), Some(rev(14)), "GC waits for the readers of the new changes");
     let new = |line: &str| vec![format!("20: {line}")];
     assert_eq!(cache.get("b").unwrap().unwrap().value(), b"z");
@@ -79,7 +85,9 @@ fn a_reader_with_nothing_to_read_does_not_delay_gc() {
     assert_eq!(drain(&mut has_read), new("(16,0) a=z create 2 version 3"));
     assert_eq!(drain(&mut past), new("(17,0) p1=z create 17 version 1"));
     assert_eq!(drain(&mut past_key), new("(15,0) b=z create 3 version 2"));
-    (0..3).for_each(|_| node.collect_garbage(u64::MAX));
+    for _ in 0..3 {
+        node.collect_garbage(u64::MAX);
+    }
     assert_eq!(node.collected(), Some(rev(20)));
 }
 
@@ -170,14 +178,12 @@ fn events_describe_the_change() {
 fn filters_leave_out_puts_or_deletions() {
     let (_, store) = filled_node();
     let watch = || store.watch("a").from_revision(rev(2));
-    let mut deletes = watch().no_puts().start();
-    let mut puts = watch().no_deletes().start();
-    let deletes = deletes.as_mut().unwrap();
-    let puts = puts.as_mut().unwrap();
+    let mut deletes = watch().no_puts().start().unwrap();
+    let mut puts = watch().no_deletes().start().unwrap();
     let mut neither = watch().no_puts().no_deletes().start().unwrap();
     store.delete("a").wait().unwrap();
-    assert_eq!(drain(deletes), ["4: (4,0) a deleted"]);
-    assert_eq!(drain(puts), ["4: (2,0) a=1 create 2 version 1"]);
+    assert_eq!(drain(&mut deletes), ["4: (4,0) a deleted"]);
+    assert_eq!(drain(&mut puts), ["4: (2,0) a=1 create 2 version 1"]);
     neither.request_progress();
     assert_eq!(drain(&mut neither), ["4: "], "only progress");
 }
@@ -346,8 +352,8 @@ fn poll_next(watcher: &mut Watcher, signal: &Arc<WakeSignal>) -> Option<String> 
 }
 
 impl FakeNode {
-    fn set_leader(&self, led: bool, leaderless: bool) {
-        self.watch_hub().set_leader(led, leaderless);
+    fn set_leader(&self, has_leader: bool, is_long_without_leader: bool) {
+        self.watch_hub().set_leader(has_leader, is_long_without_leader);
         self.notify_watchers(Instant::default());
     }
 }

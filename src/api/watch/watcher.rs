@@ -162,21 +162,8 @@ impl Watcher {
             *self = watcher;
             return Poll::Ready(Ok(self.continue_after(page)));
         }
-        let list = || {
-            let store = self.store.clone();
-            StepsLeft::new(async move {
-                loop {
-                    match watch.clone().list().serializable().timeout(Duration::MAX).await {
-                        Err(error) if error.is_compacted() || error.is_timeout() => {}
-                        Err(error) if error.is_overloaded() => {
-                            wait_for_timer(&store, RELIST_PAUSE).await?;
-                        }
 
-                        result => return result,
-                    }
-                }
-            })
-        };
+        let list = || StepsLeft::new(list_with_retries(self.store.clone(), watch));
         let mut context = Context::from_waker(waker.unwrap_or(Waker::noop()));
         let result = ready!(self.relisting.get_or_insert_with(list).poll(&mut context));
         self.relisting = None;
@@ -187,8 +174,8 @@ impl Watcher {
 
     /// Returns the next batch if one is available. The newest changes may still be missing.
     ///
-    /// Unlike `try_next`, it does not call `WatchHub::catch_up`. If there is no batch, `waker` is
-    /// woken when one may be available.
+    /// Unlike `try_next`, it does not call `WatchSource::catch_up`. If there is no batch, `waker`
+    /// is woken when a batch may be available.
     pub(in crate::api) fn pull_matched(
         &mut self,
         waker: Option<&Waker>,
@@ -198,8 +185,8 @@ impl Watcher {
 
     /// Waits for an event that satisfies `is_relevant`.
     ///
-    /// A compaction may have removed such an event, so it counts as one. The caller must therefore
-    /// read the state again.
+    /// Also completes if a compaction ends the watcher, because the compaction may have removed
+    /// such an event. The caller must therefore read the state again.
     pub(crate) fn poll_event(
         &mut self,
         context: &mut Context<'_>,
@@ -211,6 +198,17 @@ impl Watcher {
                 Ok(_) | Err(WatchEnd::Compacted(_)) => return Poll::Ready(Ok(())),
                 Err(end) => return Poll::Ready(Err(end.into())),
             }
+        }
+    }
+}
+
+/// Lists the range of `watch`, and retries after a compaction, a timeout or an overload.
+async fn list_with_retries(store: Store, watch: Watch) -> crate::Result<Listing> {
+    loop {
+        match watch.clone().list().serializable().timeout(Duration::MAX).await {
+            Err(error) if error.is_compacted() || error.is_timeout() => {}
+            Err(error) if error.is_overloaded() => wait_for_timer(&store, RELIST_PAUSE).await?,
+            result => return result,
         }
     }
 }
@@ -241,29 +239,27 @@ pub(super) fn convert_output(
     output: CursorOutput,
     cursor: &dyn EventCursor,
 ) -> PullResult<WatchBatch> {
-    PullResult::End(match output {
+    match output {
         CursorOutput::Events { events, upto, fragment } => {
-            return PullResult::Item(WatchBatch::new(scope.strip_events(events), upto, fragment));
+            PullResult::Item(WatchBatch::new(scope.strip_events(events), upto, fragment))
         }
-        CursorOutput::Progress(upto) => {
-            return PullResult::Item(WatchBatch::new(Vec::new(), upto, false));
-        }
-        CursorOutput::Pending => return PullResult::Pending,
-        CursorOutput::Yield => return PullResult::Yield,
+        CursorOutput::Progress(upto) => PullResult::Item(WatchBatch::new(Vec::new(), upto, false)),
+        CursorOutput::Pending => PullResult::Pending,
+        CursorOutput::Yield => PullResult::Yield,
         CursorOutput::Compacted(revision) => {
             let needed = cursor.next_revision();
             let watch = Box::new(Watch::from_cursor(&store.with_scope(scope.clone()), cursor));
-            WatchEnd::Compacted(WatchCompacted { needed, revision, watch })
+            PullResult::End(WatchEnd::Compacted(WatchCompacted { needed, revision, watch }))
         }
-        CursorOutput::NoLeader => WatchEnd::NoLeader,
-        CursorOutput::Cancelled => WatchEnd::Cancelled,
-        CursorOutput::Failed(error) => WatchEnd::Failed(error),
-        CursorOutput::ShutDown => node_end(store),
-    })
+        CursorOutput::NoLeader => PullResult::End(WatchEnd::NoLeader),
+        CursorOutput::Cancelled => PullResult::End(WatchEnd::Cancelled),
+        CursorOutput::Failed(error) => PullResult::End(WatchEnd::Failed(error)),
+        CursorOutput::ShutDown => PullResult::End(end_after_shutdown(store)),
+    }
 }
 
-/// Returns the reason for the end of a watcher after its node has shut down.
-pub(crate) fn node_end(store: &Store) -> WatchEnd {
+/// Returns the reason for the end of a watcher after its backend has shut down.
+pub(crate) fn end_after_shutdown(store: &Store) -> WatchEnd {
     let error = store.shutdown_error();
     if error.is_halted() { WatchEnd::Halted(Arc::new(error)) } else { WatchEnd::Closed }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 
+/// Returns a task that records `depth` in `seen`, and queues the task for `depth - 1`.
 fn task_chain(
     tasks: &Arc<DeferredTasks>,
     seen: &Arc<Mutex<Vec<usize>>>,

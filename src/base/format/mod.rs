@@ -16,7 +16,7 @@
 //! does the position of the format in the header of a file, an envelope or a command.
 //!
 //! To add a format, extend [`FormatRange::SUPPORTED`], choose each changed encoding by the format
-//! as the calls of `trial.rs` do, and store the fixtures of the new format beside the old ones.
+//! (the callers of `trial.rs` show how), and store the new fixtures beside the old ones.
 
 #[cfg(any(test, feature = "internals"))]
 pub mod trial;
@@ -148,6 +148,7 @@ impl FormatRange {
         if self.contains(format) { Ok(()) } else { Err(self.refusal(format.0.into(), subject)) }
     }
 
+    /// Returns the error for a `subject` whose format is outside this range.
     fn refusal(self, number: u32, subject: impl fmt::Display) -> Error {
         let remedy = if number > self.newest.0.into() {
             "use a newer release of quorate"

@@ -6,7 +6,7 @@
 //! - The checksum of an envelope is inverted.
 //! - The head of a state snapshot, in a snapshot file and in a backup, is stored backwards.
 //!
-//! A node uses it only if a test has given it such a range with `with_formats`.
+//! A node uses it only if a test has set a range that contains it, with `with_formats`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -30,7 +30,9 @@ pub(super) const fn after(format: Format) -> Format {
     Format(format.0 + 1)
 }
 
-/// Converts the end of a command from the format in its header, which has `header_bytes`.
+/// Converts a command from the format in its header to the format `to`.
+///
+/// This only removes or appends the checksum of the body, which starts after `header_bytes`.
 pub(crate) fn convert_command(payload: &mut BytesMut, header_bytes: usize, to: Format) {
     if payload[0] == TRIAL_FORMAT.0 {
         payload.truncate(payload.len() - CHECKSUM_BYTES);
@@ -49,6 +51,7 @@ pub(crate) fn command_body(body: Bytes, format: Format) -> Result<Bytes, Malform
     }
 }
 
+/// Returns the checksum that an envelope in `format` stores for the plain checksum `sum`.
 pub(crate) fn envelope_checksum(sum: u32, format: u8) -> u32 {
     if format == TRIAL_FORMAT.0 { !sum } else { sum }
 }

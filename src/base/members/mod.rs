@@ -34,8 +34,8 @@ pub const MAX_ADDRESS_BYTES: usize = 1_024;
 pub struct ClusterView {
     /// The index of the last entry that changed the members.
     pub version: Index,
-    /// A random number for the founding and for each of the last removals, the oldest first. The
-    /// removed member never receives it.
+    /// One random number for the founding and one for each of the last removals, the oldest first.
+    /// A removed member never receives the number of its own removal.
     pub secrets: Vec<u64>,
     pub members: Vec<ViewMember>,
 }
@@ -48,7 +48,7 @@ pub struct ViewMember {
     pub address: String,
     pub incarnation: Option<Incarnation>,
     pub is_voter: bool,
-    /// Whether it has taken the place of a member with its name.
+    /// Whether this member has replaced an earlier member with the same name.
     pub has_predecessor: bool,
 }
 
@@ -65,7 +65,10 @@ impl ClusterView {
         self.secrets.len() <= MAX_SECRETS
             && self.members.len() <= MAX_LISTED_MEMBERS
             && self.members.is_sorted_by(|a, b| a.id < b.id)
-            && self.members.iter().all(|it| it.id.get() != 0 && fits(&it.name, &it.address))
+            && self
+                .members
+                .iter()
+                .all(|member| member.id.get() != 0 && fits(&member.name, &member.address))
     }
 }
 

@@ -4,7 +4,7 @@
 //! `tools/instrumented/tests/threads` compiles the same source with replacements that let a test
 //! decide which thread runs next. If you add a name here, add it there too.
 //!
-//! Locks in `storage/`, `mvcc/` and `cluster/replication/` do not come from this module. While a
+//! Locks in `storage/` and in `mvcc/` (except `mvcc/watch/`) do not come from this module. While a
 //! thread holds one of them, it uses none of the primitives below, so it cannot block on another
 //! thread of the node.
 
@@ -25,5 +25,6 @@ pub(crate) fn spawn_scoped<'scope>(
     name: &str,
     run: impl FnOnce() + Send + 'scope,
 ) -> std::io::Result<()> {
-    thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, run).map(drop)
+    thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, run)?;
+    Ok(())
 }

@@ -16,13 +16,14 @@ pub(crate) struct ContainedVfs(pub(crate) Arc<dyn Vfs>);
 
 struct ContainedFile(Box<dyn VfsFile>);
 
+/// Runs `call`, and converts a panic in it to an error.
 fn contain<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         Err(io::Error::other(format!("panic in the file system: {}", panic_text(&*panic))))
     })
 }
 
-/// Contains a read into a buffer of `len` bytes, and checks the returned number of bytes.
+/// Like [`contain`], for a read into a buffer of `len` bytes. Fails if the read reports more bytes.
 fn contain_read(len: usize, call: impl FnOnce() -> io::Result<usize>) -> io::Result<usize> {
     let read = contain(call)?;
     if read > len {

@@ -35,6 +35,7 @@ impl VfsFile for DirectFile {
         let mut memory = vec![0; len + ALIGNMENT];
         let padding = memory.as_ptr().addr().wrapping_neg() % ALIGNMENT;
         let aligned = &mut memory[padding..][..len];
+
         let mut done = 0;
         // Only the end of the file makes a read end within a sector.
         while done < len && done.is_multiple_of(ALIGNMENT) {
@@ -43,6 +44,7 @@ impl VfsFile for DirectFile {
                 read => done += read,
             }
         }
+
         let read = done.saturating_sub(skipped).min(buf.len());
         buf[..read].copy_from_slice(&aligned[skipped..][..read]);
         Ok(read)

@@ -184,7 +184,8 @@ struct LockedFile(File);
 
 impl Drop for LockedFile {
     fn drop(&mut self) {
-        drop(self.0.unlock());
+        // If this fails, the lock ends when the last copy of the descriptor is closed.
+        let _ = self.0.unlock();
     }
 }
 
@@ -239,8 +240,8 @@ fn open_dir(dir: &Path) -> io::Result<File> {
 
     /// Without this flag, Windows opens no directories.
     const FILE_FLAG_BACKUP_SEMANTICS: u32 = 0x0200_0000;
-    /// Flushing needs some kind of write access. Users have this one in more directories than
-    /// others, such as the root of a drive.
+    /// Flushing needs some kind of write access. Users have this right even in directories where
+    /// they lack other write access, such as the root of a drive.
     const FILE_ADD_SUBDIRECTORY: u32 = 0x4;
     let mut options = OpenOptions::new();
     options.access_mode(FILE_ADD_SUBDIRECTORY).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(dir)
@@ -296,7 +297,8 @@ impl VfsFile for DiskFile {
         }
         let len = buf.len();
         match preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
-            // A read also ends at the first page that is not cached, in Linux 5.10 even with 0.
+            // A read also stops at the first page that is not cached, and Linux 5.10 can then even
+            // return 0. So accept a short read only at the end of the file.
             Ok(read) if read == len || offset + read as u64 >= self.size()? => Ok(read),
             _ => Err(ErrorKind::WouldBlock.into()),
         }

@@ -1,4 +1,4 @@
-//! Spreads the clients over the members again, for example after these have restarted in turn.
+//! Spreads the clients over the members again, for example after a rolling restart.
 //!
 //! A client whose member has many clients opens a second link from time to time. This *probe* asks
 //! another member for its number of clients. The answer also shows that the member has a quorum, so
@@ -13,8 +13,9 @@ use bytes::Bytes;
 use super::Client;
 use super::state::ClientContext;
 use crate::base::format::FormatRange;
+use crate::base::ids::{ClusterId, Revision};
 use crate::base::time::Instant;
-use crate::client::frame::{ClientFrame, MemberFrame, MemberMessage};
+use crate::client::frame::{ClientFrame, LinkIdentity, MemberFrame, MemberMessage};
 use crate::client::link::{LinkEnd, LinkFailure};
 use crate::client::stream::LinkStream;
 use crate::transport::Lane;
@@ -34,14 +35,24 @@ const MAX_ANSWER_BYTES: usize = 16 << 10;
 
 #[derive(Default)]
 pub(super) struct ClientBalancer {
-    /// The number of clients that the current member has reported last.
+    /// The number of clients in the last pong of the current member.
     clients: u64,
-    /// The number of probes since the client has left its last member.
+    /// The number of probes since the current member has welcomed the client.
     round: u32,
+    /// When the client next decides whether to open a probe.
     probe_at: Instant,
+    /// The number that identifies the latest probe.
     last_number: u64,
-    /// When the last probe is given up, unless it has ended, and the waker of its transport.
-    probe: Option<(Instant, Option<Waker>)>,
+    /// The latest probe, until it ends.
+    probe: Option<OpenProbe>,
+}
+
+/// A probe that waits for its answer.
+struct OpenProbe {
+    /// When the client gives up the probe.
+    deadline: Instant,
+    /// The transport's task, if it waits for the end of the probe.
+    waker: Option<Waker>,
 }
 
 /// The client's end of a probe.
@@ -65,21 +76,25 @@ impl ClientBalancer {
 
     /// Returns the number of a new probe if one is due.
     pub(super) fn tick(&mut self, cx: &mut ClientContext) -> Option<u64> {
-        if self.probe.as_ref().is_some_and(|(ends_at, _)| *ends_at <= cx.now) {
+        if self.probe.as_ref().is_some_and(|probe| probe.deadline <= cx.now) {
             self.end_probe(cx);
         }
         if cx.now < self.probe_at || cx.route.is_none() || self.probe.is_some() {
             return None;
         }
+
         // A move that takes too long would end the tied leases.
         let is_worthwhile = self.clients >= MIN_CLIENTS && !cx.has_tied_leases;
         self.round = self.round.saturating_add(u32::from(is_worthwhile));
         self.plan_probe(cx);
-        is_worthwhile.then(|| {
-            self.probe = Some((cx.now.after(cx.limits.election_timeout.saturating_mul(2)), None));
-            self.last_number += 1;
-            self.last_number
-        })
+        if !is_worthwhile {
+            return None;
+        }
+
+        let deadline = cx.now.after(cx.limits.election_timeout.saturating_mul(2));
+        self.probe = Some(OpenProbe { deadline, waker: None });
+        self.last_number += 1;
+        Some(self.last_number)
     }
 
     fn plan_probe(&mut self, cx: &ClientContext) {
@@ -88,7 +103,7 @@ impl ClientBalancer {
         self.probe_at = cx.now.after(cx.jitter(max));
     }
 
-    /// Returns how far the position of the last probe is after that of the current member.
+    /// Returns the number of positions from the current member to the member of the last probe.
     pub(super) fn distance(&self) -> usize {
         self.round as usize
     }
@@ -113,22 +128,34 @@ impl ClientBalancer {
     }
 
     pub(super) fn end_probe(&mut self, cx: &mut ClientContext) {
-        cx.wakeups.wakers.extend(self.probe.take().and_then(|(_, waker)| waker));
+        cx.wakeups.wakers.extend(self.probe.take().and_then(|probe| probe.waker));
     }
 
-    /// Exchanges the waker for the end of a probe. Returns false if the probe has ended.
+    /// Registers `waker` for the end of a probe. Returns false if the probe has already ended.
+    ///
+    /// The previous waker is left in `waker`, so that the caller drops it without the lock.
     fn wait_closed(&mut self, number: u64, waker: &mut Option<Waker>) -> bool {
-        let probe = self.probe.as_mut().filter(|_| number == self.last_number);
-        probe.map(|(_, own)| std::mem::swap(own, waker)).is_some()
+        match &mut self.probe {
+            Some(probe) if number == self.last_number => {
+                std::mem::swap(&mut probe.waker, waker);
+                true
+            }
+            _ => false,
+        }
     }
 }
 
 impl ProbeLink {
     pub(super) fn new(client: Arc<Client>, number: u64) -> Self {
-        // A member welcomes a client without a cluster only after a linearizable read.
+        // The hello names no cluster, so the member performs a linearizable read before it answers.
+        // A welcome therefore shows that the member has a quorum.
+        let hello = ClientFrame::Hello {
+            formats: FormatRange::SUPPORTED,
+            cluster: ClusterId::default(),
+            seen: Revision::default(),
+            link: LinkIdentity::default(),
+        };
         let mut stream = LinkStream::default();
-        let (cluster, seen, link) = Default::default();
-        let hello = ClientFrame::Hello { formats: FormatRange::SUPPORTED, cluster, seen, link };
         stream.send(Lane::Bulk, &hello);
         Self { client, number, stream }
     }
@@ -159,7 +186,8 @@ impl LinkEnd for ProbeLink {
 
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut waker = Some(context.waker().clone());
-        let is_open = self.client.update(|it| it.balancer.wait_closed(self.number, &mut waker));
+        let is_open =
+            self.client.update(|state| state.balancer.wait_closed(self.number, &mut waker));
         if is_open == Some(true) { Poll::Pending } else { Poll::Ready(()) }
     }
 

@@ -1,10 +1,11 @@
 //! When a client gives up its link, and when it opens the next one.
 //!
 //! A client pings twice in an election timeout. It moves to another member after one timeout of
-//! silence, or after two in which no quorum has confirmed the state of its member. The second rule
-//! covers a member that is cut off or whose disk hangs, but waits for an ordinary election. So a
-//! client has moved after about three timeouts, and its sessions have four to renew. The next
-//! members may be cut off too, so for a while the client leaves them at the first sign of that.
+//! silence, or after two timeouts in which no quorum has confirmed the state of its member. The
+//! second rule covers a member that is cut off or whose disk hangs, but gives an ordinary election
+//! time to finish. So a client has moved after about three timeouts, and its sessions have four
+//! timeouts to renew. The next members may be cut off too, so for a while the client leaves each of
+//! them at the first sign that it has no quorum.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -27,7 +28,8 @@ const FIRST_PAUSE_DIVISOR: u32 = 32;
 /// The number of election timeouts without a confirmed member after which there is no leader.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-/// After a member without a quorum, a client leaves others sooner for this many election timeouts.
+/// The number of election timeouts for which a client leaves members sooner than usual, after it
+/// has left a member without a quorum.
 const FAST_FAILOVER_TIMEOUTS: u32 = 3;
 
 pub(super) struct ClientConnection {
@@ -41,20 +43,20 @@ pub(super) struct ClientConnection {
     open_at: Instant,
     /// When a member was last known to be current.
     confirmed_at: Instant,
-    /// Until then, the client leaves a member that is not current by its second ping.
+    /// Before this time, the client leaves a member that is not current by its second ping.
     fast_failover_until: Instant,
     failures: RecentFailures,
     pub(super) outage: Option<ClientOutage>,
 }
 
-/// Why the last links have ended, since a member last welcomed the client.
+/// The reasons why the links since the last welcome have ended.
 ///
 /// With only the last reason, a member that is down would hide why the others refuse the client.
 #[derive(Default)]
 struct RecentFailures(VecDeque<String>);
 
 impl RecentFailures {
-    /// Adds a reason, and returns the distinct ones of the last links, the newest first.
+    /// Adds a reason, and returns the recent distinct reasons as one text, the newest first.
     fn add(&mut self, reason: String) -> String {
         self.0.retain(|other| *other != reason);
         self.0.push_front(reason);
@@ -71,8 +73,10 @@ struct CurrentLink {
     /// When the member welcomed the client, or was last known to be current.
     trusted_at: Instant,
     has_leader: bool,
-    /// The number and the time of the last ping.
-    ping: (u64, Instant),
+    /// The number of the last ping, or 0 before the first ping.
+    last_ping: u64,
+    /// When the last ping was sent, or the link was opened.
+    pinged_at: Instant,
     is_ping_answered: bool,
     /// The transport's task, if it waits for output or for the end of the link.
     waker: Option<Waker>,
@@ -102,7 +106,10 @@ impl ClientConnection {
             let reason = format!("the member has not responded for {span:.1?}");
             self.fail(cx, number, LinkFailure::temporary(reason));
         }
-        self.outage.iter_mut().for_each(|outage| outage.tick(cx));
+        if let Some(outage) = &mut self.outage {
+            outage.tick(cx);
+        }
+
         if self.link.is_some() || cx.now < self.open_at {
             return None;
         }
@@ -114,7 +121,8 @@ impl ClientConnection {
             heard_at: cx.now,
             trusted_at: cx.now,
             has_leader: false,
-            ping: (0, cx.now),
+            last_ping: 0,
+            pinged_at: cx.now,
             is_ping_answered: true,
             waker: None,
             waits_for_output: false,
@@ -122,7 +130,8 @@ impl ClientConnection {
         Some(self.last_number)
     }
 
-    /// Returns when the link is silent for too long, or the next one is due.
+    /// Returns when the current link counts as silent, or, without a link, when the next one is
+    /// due.
     pub(super) fn wake_at(&self, cx: &ClientContext) -> Instant {
         self.link.as_ref().map_or(self.open_at, |link| link.silent_at(cx))
     }
@@ -131,13 +140,15 @@ impl ClientConnection {
     pub(super) fn fail(&mut self, cx: &mut ClientContext, number: u64, failure: LinkFailure) {
         let Some(link) = self.link.take_if(|link| link.number == number) else { return };
         cx.wakeups.wakers.extend(link.waker);
-        if cx.route.take().is_some() && self.attempts == 0 {
+        let was_welcomed = cx.route.take().is_some();
+        if was_welcomed && self.attempts == 0 {
             let id = cx.info.member;
             let reason = failure.reason.clone();
             cx.log(move |cluster| {
                 tracing::info!(%cluster, %id, reason, "the client has left its member");
             });
         }
+
         self.outage.get_or_insert(ClientOutage::new(link.heard_at)).on_failure(cx, &failure);
         cx.obstacle = Some(self.failures.add(failure.reason));
         self.open_at = cx.now.after(self.pause(cx));
@@ -146,8 +157,9 @@ impl ClientConnection {
 
     /// Like [`fail`](Self::fail), for a link that the transport or the member has ended.
     ///
-    /// A client with tied leases tries a working member once more. That member may have started the
-    /// grace, and the next one may be silent.
+    /// A client with tied leases tries the same member once more if that member was working. The
+    /// member may have reported the client as gone, which starts the grace period of these leases,
+    /// and the client must not spend that period on another member that may be silent.
     pub(super) fn on_broken(&mut self, cx: &mut ClientContext, number: u64, failure: LinkFailure) {
         let position = self.position;
         let stays = cx.has_tied_leases && self.attempts == 0;
@@ -175,7 +187,9 @@ impl ClientConnection {
 
     /// Records that bytes have arrived. Returns false if they belong to a link that has ended.
     pub(super) fn on_received(&mut self, now: Instant, number: u64) -> bool {
-        self.current(number).map(|link| link.heard_at = now).is_some()
+        let Some(link) = self.current(number) else { return false };
+        link.heard_at = now;
+        true
     }
 
     pub(super) fn on_welcome(&mut self, cx: &mut ClientContext) {
@@ -185,7 +199,9 @@ impl ClientConnection {
         cx.route = Some(link.number);
         cx.obstacle = None;
         self.failures.0.clear();
-        self.outage.iter_mut().for_each(ClientOutage::on_welcome);
+        if let Some(outage) = &mut self.outage {
+            outage.on_welcome();
+        }
         if self.attempts == 1 {
             self.confirmed_at = cx.now;
         }
@@ -199,7 +215,7 @@ impl ClientConnection {
         has_leader: bool,
     ) {
         let link = self.link.as_mut().expect("the frame has arrived on a link");
-        link.is_ping_answered |= number == link.ping.0;
+        link.is_ping_answered |= number == link.last_ping;
         link.has_leader = has_leader;
         cx.obstacle = (!has_leader).then(|| "the member has no leader".to_owned());
         if is_current {
@@ -207,11 +223,14 @@ impl ClientConnection {
             self.confirmed_at = cx.now;
             self.attempts = 0;
             self.fast_failover_until = cx.now;
-            self.outage.take().into_iter().for_each(|outage| outage.end(cx));
+            if let Some(outage) = self.outage.take() {
+                outage.end(cx);
+            }
         }
         if !has_leader {
             self.outage.get_or_insert(ClientOutage::new(link.trusted_at));
         }
+
         let timeout = cx.limits.election_timeout;
         let must_leave = if cx.now < self.fast_failover_until {
             !has_leader || cx.now.since(link.trusted_at) >= timeout / 2
@@ -235,6 +254,12 @@ impl ClientConnection {
 
     /// Returns the hello if the link has not sent it yet.
     pub(super) fn take_hello(&mut self, cx: &ClientContext) -> Option<ClientFrame> {
+        let link = self.link.as_mut()?;
+        if link.has_greeted {
+            return None;
+        }
+        link.has_greeted = true;
+
         let process = cx.info.client.filter(|_| cx.has_tied_leases);
         let hello = ClientFrame::Hello {
             formats: FormatRange::SUPPORTED,
@@ -242,26 +267,26 @@ impl ClientConnection {
             seen: cx.info.revision,
             link: LinkIdentity { number: self.last_number, process },
         };
-        (!std::mem::replace(&mut self.link.as_mut()?.has_greeted, true)).then_some(hello)
+        Some(hello)
     }
 
-    /// Returns when the next ping is due, or `None` while one is not answered.
+    /// Returns when the next ping is due, or `None` before the welcome and while a pong is missing.
     pub(super) fn ping_at(&self, cx: &ClientContext, interval: Duration) -> Option<Instant> {
         let link = self.link.as_ref().filter(|link| link.is_ping_answered && cx.route.is_some())?;
-        let (number, sent_at) = link.ping;
-        Some(if number == 0 { sent_at } else { sent_at.after(interval) })
+        Some(if link.last_ping == 0 { link.pinged_at } else { link.pinged_at.after(interval) })
     }
 
     pub(super) fn next_ping(&mut self, now: Instant) -> u64 {
         let link = self.link.as_mut().expect("a ping is due only on a link");
-        link.ping = (link.ping.0 + 1, now);
+        link.last_ping += 1;
+        link.pinged_at = now;
         link.is_ping_answered = false;
-        link.ping.0
+        link.last_ping
     }
 
     /// Returns the number of pings that the link has sent.
     pub(super) fn pings(&self) -> u64 {
-        self.link.as_ref().map_or(0, |link| link.ping.0)
+        self.link.as_ref().map_or(0, |link| link.last_ping)
     }
 
     pub(super) fn has_leader(&self) -> bool {
@@ -277,7 +302,9 @@ impl ClientConnection {
         self.link.as_ref().is_some_and(|link| link.number == number)
     }
 
-    /// Exchanges the waker for the end of a link. Returns false if the link has ended.
+    /// Registers `waker` for the end of a link. Returns false if the link has already ended.
+    ///
+    /// The previous waker is left in `waker`, so that the caller drops it without the lock.
     pub(super) fn wait_closed(&mut self, number: u64, waker: &mut Option<Waker>) -> bool {
         let Some(link) = self.current(number) else { return false };
         std::mem::swap(&mut link.waker, waker);
@@ -287,9 +314,9 @@ impl ClientConnection {
 
     /// Like [`wait_closed`](Self::wait_closed), but new output wakes the waker too.
     pub(super) fn wait_for_output(&mut self, number: u64, waker: &mut Option<Waker>) {
-        if self.wait_closed(number, waker) {
-            self.link.iter_mut().for_each(|link| link.waits_for_output = true);
-        }
+        let Some(link) = self.current(number) else { return };
+        std::mem::swap(&mut link.waker, waker);
+        link.waits_for_output = true;
     }
 
     /// Returns the waker of a transport that waits for output.
@@ -308,6 +335,8 @@ impl ClientConnection {
 }
 
 impl CurrentLink {
+    /// Returns when the link counts as silent, unless further bytes arrive.
+    ///
     /// A new link has twice the time, for its handshake and for a member that must catch up.
     fn silent_at(&self, cx: &ClientContext) -> Instant {
         let timeouts = if cx.route.is_some() { 1 } else { 2 };

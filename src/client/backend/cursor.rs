@@ -12,13 +12,14 @@ use crate::mvcc::watch::{
 };
 use crate::requests::ConnectionState;
 
-/// The cursor of a watcher whose state the client has.
+/// The cursor of a watcher on a client. The state of the watcher is in `ClientWatchers`.
 struct ClientCursor {
     client: Arc<Client>,
     id: u64,
     canceller: WatchCanceller,
     created_revision: Revision,
-    /// As of the last poll, like on a node. The watcher itself also advances with each ping.
+    /// The next revision of the watcher at its last poll, as on a node. The [`RemoteWatcher`] can
+    /// be further ahead, because it also advances with each pong.
     next_revision: Revision,
 }
 
@@ -32,13 +33,12 @@ impl WatchSource for Arc<Client> {
             state.check_wait_room()?;
             let revision = state.cx.info.revision;
             let watcher = RemoteWatcher::new(state.cx.now, spec, notifier, revision);
-            Ok((
-                watcher.canceller(),
-                state.watchers.add(&mut state.cx, watcher, key_bytes),
-                revision,
-            ))
+            let canceller = watcher.canceller();
+            let id = state.watchers.add(&mut state.cx, watcher, key_bytes);
+            Ok((canceller, id, revision))
         });
         let (canceller, id, created_revision) = added.unwrap_or_else(|| Err(self.end_error()))?;
+
         let next_revision = spec.from.unwrap_or_else(|| created_revision.next());
         let client = Self::clone(self);
         Ok(Box::new(ClientCursor { client, id, canceller, created_revision, next_revision }))
@@ -48,12 +48,14 @@ impl WatchSource for Arc<Client> {
         self.state.lock().cx.info.revision
     }
 
-    /// The watchers may never catch up with the revisions of the other responses.
+    /// Returns `goal`, and not the latest revision of the client. Other responses raise that
+    /// revision, and the watchers might never catch up with it.
     fn progress_revision(&self, goal: Revision) -> Revision {
         goal
     }
 
-    /// A client learns of no new revision while it is refused, but its watchers have the error.
+    /// Returns true while no member serves the client. A client that is refused learns of no new
+    /// revision, but its watchers have failed with the refusal.
     fn is_interrupted(&self) -> bool {
         self.connection_state() != ConnectionState::Connected
     }
@@ -75,20 +77,24 @@ impl WatchSource for Arc<Client> {
     }
 
     fn remove_queue(&self, id: u64) {
+        // The queue can hold a waker, so it is dropped after the lock is released.
         let queue = self.state.lock().watchers.queues.remove(&id);
         drop(queue);
     }
 }
 
 impl ClientCursor {
-    /// Changes the watcher. Returns `None` if the client has ended.
+    /// Runs `change` on the watcher. Returns `None` if the client has ended.
     fn change<T>(&self, change: impl FnOnce(&mut RemoteWatcher) -> T) -> Option<T> {
         self.client.update(|state| state.watchers.change(&mut state.cx, self.id, change))
     }
 
+    /// Runs `notify` on the watcher, and wakes the waker that it returns.
     fn wake(&self, notify: impl FnOnce(&RemoteWatcher) -> Option<Waker>) {
-        self.client
-            .update(|state| state.cx.wakeups.wakers.extend(notify(state.watchers.get(self.id))));
+        self.client.update(|state| {
+            let waker = notify(state.watchers.get(self.id));
+            state.cx.wakeups.wakers.extend(waker);
+        });
     }
 }
 
@@ -105,12 +111,13 @@ impl EventCursor for ClientCursor {
         self.next_revision
     }
 
-    /// The watcher gets a new id, so that no message for its old position concerns it.
+    /// Gives the watcher a new id if it moves, so that it ignores the pages for its old position.
     fn skip_to(&mut self, revision: Revision) {
         let id = self.client.update(|state| {
             let cx = &mut state.cx;
             let watchers = &mut state.watchers;
-            if !watchers.change(cx, self.id, |watcher| watcher.skip_to(revision)) {
+            let has_moved = watchers.change(cx, self.id, |watcher| watcher.skip_to(revision));
+            if !has_moved {
                 return self.id;
             }
             let (watcher, key_bytes) = watchers.remove(cx, self.id);
@@ -158,7 +165,8 @@ impl EventCursor for ClientCursor {
 
 impl Drop for ClientCursor {
     fn drop(&mut self) {
-        // The canceller keeps the waker, so that is dropped without the lock.
+        // This drops the watcher under the lock, but not the application's waker. `self.canceller`
+        // still holds the waker, and is dropped after the lock is released.
         self.client.update(|state| drop(state.watchers.remove(&mut state.cx, self.id)));
     }
 }

@@ -10,8 +10,7 @@ use crate::base::time::Instant;
 use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, MAX_READS, WAIT_OVERHEAD_BYTES};
 use crate::client::stream::LinkStream;
 use crate::error::{Error, ErrorKind};
-use crate::requests::AgentContext;
-use crate::requests::{Response, ResponseSender};
+use crate::requests::{AgentContext, Response, ResponseSender};
 use crate::transport::Lane;
 
 #[derive(Default)]
@@ -19,19 +18,24 @@ pub(super) struct ClientLookups {
     pending: BTreeMap<u64, PendingLookup>,
     /// The reads that the link has not sent, because too many are in flight.
     unsent_reads: BTreeSet<u64>,
+    /// The waiting lookups that the link has not sent yet.
     unsent_waits: BTreeSet<u64>,
+    /// The ids for which the link must send a cancellation.
     cancelled: Vec<u64>,
-    /// The number of pending reads, and their size.
-    reads: (usize, usize),
+    /// The number of pending reads, sent or not.
+    reads: usize,
+    /// The size of the pending reads.
+    read_bytes: usize,
     /// The size of the reads in flight.
     sent_bytes: usize,
+    /// What the waiting lookups count towards `MAX_WAIT_BYTES`.
     wait_bytes: usize,
 }
 
 struct PendingLookup {
-    /// `None` for a linearizable read of nothing.
+    /// The encoded lookup, or `None` for a linearizable read that returns no data.
     lookup: Option<Bytes>,
-    /// `None` for a lookup that waits, and not a read.
+    /// The deadline of a read. A lookup that waits for a change has none.
     deadline: Option<Instant>,
     response: ResponseSender,
 }
@@ -54,7 +58,8 @@ impl ClientLookups {
         let pending = PendingLookup { lookup, deadline, response };
         if let Some(deadline) = deadline {
             cx.add_deadline(deadline);
-            self.reads = (self.reads.0 + 1, self.reads.1 + pending.bytes());
+            self.reads += 1;
+            self.read_bytes += pending.bytes();
             self.unsent_reads.insert(id);
         } else {
             self.wait_bytes += WAIT_OVERHEAD_BYTES + pending.bytes();
@@ -68,19 +73,24 @@ impl ClientLookups {
         self.sent_bytes = 0;
         self.cancelled = Vec::new();
         for (id, pending) in &self.pending {
-            let is_read = pending.deadline.is_some();
-            if is_read { &mut self.unsent_reads } else { &mut self.unsent_waits }.insert(*id);
+            if pending.deadline.is_some() {
+                self.unsent_reads.insert(*id);
+            } else {
+                self.unsent_waits.insert(*id);
+            }
         }
     }
 
     pub(super) fn send_cancellations(&mut self, out: &mut LinkStream) {
-        self.cancelled.drain(..).for_each(|id| out.send(Lane::Bulk, &ClientFrame::Cancel { id }));
+        for id in self.cancelled.drain(..) {
+            out.send(Lane::Bulk, &ClientFrame::Cancel { id });
+        }
     }
 
     pub(super) fn send(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
         while let Some(id) = self.unsent_waits.pop_first().or_else(|| self.next_read()) {
             let pending = &self.pending[&id];
-            // This member may have a lower limit than the one at the time of the call.
+            // The current member may have a lower limit than the member at the time of the call.
             if let Err(error) = cx.check_frame_size(pending.bytes()) {
                 self.complete(cx, id, Response::Failed(error));
                 continue;
@@ -91,8 +101,9 @@ impl ClientLookups {
         }
     }
 
+    /// Takes the next unsent read and counts it as in flight, if the limits allow another one.
     fn next_read(&mut self) -> Option<u64> {
-        let in_flight = self.reads.0 - self.unsent_reads.len();
+        let in_flight = self.reads - self.unsent_reads.len();
         if in_flight >= MAX_READS || self.sent_bytes >= MAX_FLIGHT_BYTES {
             return None;
         }
@@ -105,7 +116,7 @@ impl ClientLookups {
         let Some(pending) = self.pending.get(&id) else { return };
         let has_time = pending.deadline.is_some_and(|deadline| cx.now < deadline);
         if has_time && matches!(&response, Response::Failed(error) if error.is_timeout()) {
-            // A member waits at most for its own request timeout.
+            // The member has given up at its own request timeout, so send the read again.
             if self.unsent_reads.insert(id) {
                 self.sent_bytes -= pending.bytes();
             }
@@ -123,7 +134,7 @@ impl ClientLookups {
         }
     }
 
-    /// Cancels the waiting lookups whose callers are gone, and the reads that are not sent yet.
+    /// Removes the lookups whose callers are gone, except for the reads that are in flight.
     pub(super) fn cancel_dropped(&mut self, cx: &mut ClientContext) {
         for id in self.ids_where(|pending| pending.response.is_closed()) {
             let is_sent = !self.unsent_waits.contains(&id) && !self.unsent_reads.contains(&id);
@@ -151,7 +162,8 @@ impl ClientLookups {
     fn complete(&mut self, cx: &mut ClientContext, id: u64, response: Response) {
         let pending = self.pending.remove(&id).expect("the lookup is pending");
         if pending.deadline.is_some() {
-            self.reads = (self.reads.0 - 1, self.reads.1 - pending.bytes());
+            self.reads -= 1;
+            self.read_bytes -= pending.bytes();
             if !self.unsent_reads.remove(&id) {
                 self.sent_bytes -= pending.bytes();
             }
@@ -163,11 +175,11 @@ impl ClientLookups {
     }
 
     pub(super) fn reads(&self) -> usize {
-        self.reads.0
+        self.reads
     }
 
     pub(super) fn read_bytes(&self) -> usize {
-        self.reads.1
+        self.read_bytes
     }
 
     pub(super) fn wait_bytes(&self) -> usize {

@@ -29,14 +29,14 @@ use super::link::{LinkEnd, LinkFailure};
 use super::stream::LinkStream;
 use crate::api::{Call, Store};
 use crate::base::application_code::panic_text;
+use crate::base::codec::Malformed;
 use crate::base::sync::{Mutex, OnceLock};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchSource;
-use crate::requests::LeaseReleases;
 use crate::requests::{
-    Backend, BackendInfo, ConnectionState, Limits, LocalData, Request, Scheduler, Submission,
-    SubmitMode,
+    Backend, BackendInfo, ConnectionState, LeaseReleases, Limits, LocalData, Request, Scheduler,
+    Submission, SubmitMode,
 };
 use crate::transport::Lane;
 
@@ -102,8 +102,10 @@ impl Client {
 
     /// Does the work that is due by the clock.
     pub fn tick(self: &Arc<Self>) -> ClientTick {
-        let (link, wake_at) = self.update(ClientState::tick).unzip();
-        let link = link.flatten().map(|NewLink { number, position, is_probe }| {
+        let Some((link, wake_at)) = self.update(ClientState::tick) else {
+            return ClientTick { link: None, wake_at: None };
+        };
+        let link = link.map(|NewLink { number, position, is_probe }| {
             let client = Arc::clone(self);
             if is_probe {
                 Link::new(ProbeLink::new(client, number)).at(position)
@@ -111,7 +113,7 @@ impl Client {
                 Link::new(ClientLink { client, number, stream: LinkStream::default() }).at(position)
             }
         });
-        ClientTick { link, wake_at }
+        ClientTick { link, wake_at: Some(wake_at) }
     }
 
     /// Ends the client at once and without cleanup, as the death of its process does.
@@ -120,21 +122,28 @@ impl Client {
         self.update(|state| state.cx.end = Some(Error::closed()));
     }
 
-    /// Changes the state, and then sends what is due. Returns `None` if the client has ended.
+    /// Runs `change` under the lock, then delivers the resulting wakeups without the lock.
+    ///
+    /// Returns `None` if the client had already ended, or if `change` panics, which ends the
+    /// client.
     fn update<T>(&self, change: impl FnOnce(&mut ClientState) -> T) -> Option<T> {
         let mut state = self.state.lock();
         if self.end.get().is_some() {
             return None;
         }
+
         state.cx.now = state.cx.now.max(self.host.now());
-        let result = catch_unwind(AssertUnwindSafe(|| change(&mut state))).inspect_err(|panic| {
+        let result = catch_unwind(AssertUnwindSafe(|| change(&mut state)));
+        if let Err(panic) = &result {
             let text = format!("panic in the client: {}", panic_text(&**panic));
             state.cx.end = Some(Error::new(ErrorKind::Halted, text));
-        });
+        }
         if let Some(end) = state.cx.end.take() {
-            // Whatever the shutdown wakes must find the client ended.
+            // Set `self.end` first, so that the tasks that the shutdown wakes find the client
+            // ended.
             state.shut_down(self.end.get_or_init(|| end));
         }
+
         let wakes_host = state.must_wake_host() || self.end.get().is_some();
         let wakeups: ClientWakeups = state.take_wakeups();
         drop(state);
@@ -154,11 +163,13 @@ impl Client {
         let state = self.state.lock();
         let cx = &state.cx;
         let now = self.host.now();
-        // A member that has welcomed the client has an election timeout to be confirmed.
-        let is_known = |outage: &&ClientOutage| {
+        // After a welcome, the client counts as connected although no quorum has confirmed the
+        // member yet, unless the outage has already lasted for an election timeout.
+        let is_reported = |outage: &&ClientOutage| {
             cx.obstacle.is_some() || now.since(outage.since) >= cx.limits.election_timeout
         };
-        let Some(outage) = state.connection.outage.as_ref().filter(is_known) else {
+
+        let Some(outage) = state.connection.outage.as_ref().filter(is_reported) else {
             return ConnectionState::Connected;
         };
         let since = self.host.system_time(outage.since);
@@ -248,16 +259,23 @@ impl Drop for ClientHandle {
     }
 }
 
+impl ClientLink {
+    /// Appends the frames that have arrived to `frames`, up to the first malformed one.
+    fn decode_frames(&mut self, frames: &mut Vec<(Lane, MemberFrame)>) -> Result<(), Malformed> {
+        for lane in [Lane::Bulk, Lane::Urgent] {
+            while let Some(frame) = self.stream.next_frame(lane) {
+                frames.push((lane, MemberFrame::decode(frame)?));
+            }
+        }
+        Ok(())
+    }
+}
+
 impl LinkEnd for ClientLink {
     fn receive(&mut self, bytes: &[u8]) {
         self.stream.receive(bytes, MAX_MEMBER_FRAME_BYTES);
         let mut frames = Vec::new();
-        let decoded = [Lane::Bulk, Lane::Urgent].into_iter().try_for_each(|lane| {
-            while let Some(frame) = self.stream.next_frame(lane) {
-                frames.push((lane, MemberFrame::decode(frame)?));
-            }
-            Ok(())
-        });
+        let decoded = self.decode_frames(&mut frames);
         self.client.update(|state| state.receive(self.number, frames));
         if let Err(cause) = decoded.and(self.stream.check()) {
             self.stream = LinkStream::default();
@@ -273,9 +291,9 @@ impl LinkEnd for ClientLink {
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let mut waker = Some(context.waker().clone());
-        let number = self.number;
-        let stream = &mut self.stream;
-        let output = self.client.update(|state| state.poll_output(number, stream, &mut waker));
+        let output = self
+            .client
+            .update(|state| state.poll_output(self.number, &mut self.stream, &mut waker));
         output.unwrap_or(Poll::Ready(None))
     }
 

@@ -1,8 +1,8 @@
 //! The time in which no member serves a client, and whether the members refuse it.
 //!
-//! The client does not know which member a link reaches, but its connector tries them in turn. So
-//! refusals keep outnumbering the other failures only if most members refuse. A minority that
-//! refuses, with all others down, ends no call.
+//! The client does not know which member a link reaches, but its connector tries the members in
+//! turn. So refusals keep outnumbering the other failures only if most members refuse. If only a
+//! minority refuses and all other members are down, the calls of the client continue to wait.
 
 use super::state::ClientContext;
 use crate::base::time::Instant;
@@ -36,20 +36,26 @@ impl ClientOutage {
     }
 
     pub(super) fn on_failure(&mut self, cx: &mut ClientContext, failure: &LinkFailure) {
-        // The call that connects a new client has its own timeout.
+        // Refusals do not count before the first welcome, because `connect` has its own timeout.
         if !failure.is_refusal || !cx.was_served() {
             self.surplus = self.surplus.saturating_sub(1);
-            self.refusal.take_if(|_| self.surplus == 0);
+            if self.surplus == 0 {
+                self.refusal = None;
+            }
             return;
         }
+
         if self.surplus == 0 {
             self.first_refusal_at = cx.now;
         }
         self.surplus = (self.surplus + 1).min(2 * REFUSAL_SURPLUS);
-        if self.surplus >= REFUSAL_SURPLUS
-            && has_lasted(cx, self.first_refusal_at)
-            && self.refusal.replace(failure.reason.clone()).is_none()
-        {
+        if self.surplus < REFUSAL_SURPLUS || !has_lasted(cx, self.first_refusal_at) {
+            return;
+        }
+
+        let was_refused = self.refusal.is_some();
+        self.refusal = Some(failure.reason.clone());
+        if !was_refused {
             let reason = failure.reason.clone();
             self.is_logged = true;
             cx.log(move |cluster| {
@@ -106,12 +112,15 @@ mod tests {
         let mut cx = ClientState::new(Instant::default(), 1).cx;
         cx.info.cluster = ClusterId::new(1);
         let mut outage = ClientOutage::new(cx.now);
-        (0..attempts).any(|attempt| {
+        for attempt in 0..attempts {
             cx.now = cx.now.after(Duration::from_millis(500));
             let is_refusal = attempt % members < refusing;
             outage.on_failure(&mut cx, &LinkFailure { reason: String::new(), is_refusal });
-            outage.refusal.is_some()
-        })
+            if outage.refusal.is_some() {
+                return true;
+            }
+        }
+        false
     }
 
     #[test]

@@ -23,9 +23,10 @@ use crate::client::link::LinkFailure;
 use crate::client::stream::LinkStream;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::RemoteEnd;
-use crate::requests::ManagedLease;
-use crate::requests::{AgentContext, AgentSettings, Deadlines, RequestId, SlowCallLog, Timers};
-use crate::requests::{BackendInfo, Limits, Request, Response, ResponseSender, Submission};
+use crate::requests::{
+    AgentContext, AgentSettings, BackendInfo, Deadlines, Limits, ManagedLease, Request, RequestId,
+    Response, ResponseSender, SlowCallLog, Submission, Timers,
+};
 use crate::state_machine::Origin;
 use crate::transport::Lane;
 
@@ -35,7 +36,7 @@ const MAX_PENDING_REQUESTS: usize = 16_384;
 /// The maximum size of the requests without a response. A single request may exceed it.
 const MAX_PENDING_BYTES: usize = 64 << 20;
 
-/// The election timeout until a member has sent its own.
+/// The election timeout that the client assumes until a welcome contains the real one.
 const ASSUMED_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The shortest TTL of a session, in election timeouts: see `connection.rs`.
@@ -69,7 +70,7 @@ pub(super) struct NewLink {
     pub(super) is_probe: bool,
 }
 
-/// A client that ends its sessions.
+/// The state of a client that is closing: it ends its sessions, and then itself.
 struct ClientClosing {
     deadline: Instant,
     /// The callers of `disconnect`.
@@ -86,14 +87,15 @@ pub(super) struct ClientContext {
     /// Why the last link has ended, or why its member serves no requests.
     pub(super) obstacle: Option<String>,
     pub(super) deadlines: Deadlines,
-    /// The responses of the agent, whose senders `ClientWrites` has.
+    /// The responses that the agent has produced. `ClientWrites` pairs them with their callers.
     pub(super) completed: Vec<(RequestId, Response)>,
     pub(super) wakeups: ClientWakeups,
     /// Whether the link may have something to send.
     pub(super) has_output: bool,
     /// Whether the client has ever requested a lease that is tied to its process.
     pub(super) has_tied_leases: bool,
-    /// Ends the client with this error for all calls.
+    /// Setting this ends the client at the end of the current update. All calls fail with the
+    /// error.
     pub(super) end: Option<Error>,
     last_id: u64,
 }
@@ -139,12 +141,13 @@ impl ClientState {
         }
     }
 
-    /// Takes a submission, unless it is rejected.
+    /// Takes the submission out of its `Option` and starts it. A rejected submission stays there.
     pub(super) fn submit(&mut self, submission: &mut Option<Submission>) -> Result<()> {
         let checked = submission.as_ref().expect("a submission is taken once");
-        let lookup = self.admit(&checked.request)?;
+        let encoded_lookup = self.admit(&checked.request)?;
         let mut submission = submission.take().expect("it was checked");
         submission.start(self.cx.now);
+
         let Submission { request, timeout, response, .. } = submission;
         let deadline = self.cx.now.after(timeout);
         let cx = &mut self.cx;
@@ -157,15 +160,16 @@ impl ClientState {
             }
             Request::EndSessions => self.begin_close(timeout).responses.push(response),
             Request::Read => self.lookups.add(cx, None, Some(deadline), response),
-            Request::Lookup(it) => {
-                self.lookups.add(cx, lookup, (!it.waits()).then_some(deadline), response);
+            Request::Lookup(lookup) => {
+                let deadline = if lookup.waits() { None } else { Some(deadline) };
+                self.lookups.add(cx, encoded_lookup, deadline, response);
             }
             write => self.writes.add(cx, write, deadline, response),
         }
         Ok(())
     }
 
-    /// Checks that the client has room for a request. Returns its lookup, encoded.
+    /// Checks that the client can accept a request. If it is a lookup, returns its encoding.
     fn admit(&mut self, request: &Request) -> Result<Option<Bytes>> {
         let lookup = match request {
             Request::Timer | Request::EndSessions => return Ok(None),
@@ -181,8 +185,10 @@ impl ClientState {
             self.cx.check_frame_size(bytes)?;
         }
         if matches!(request, Request::Lookup(lookup) if lookup.waits()) {
-            return self.check_wait_room().map(|()| lookup);
+            self.check_wait_room()?;
+            return Ok(lookup);
         }
+
         let count = self.writes.len() + self.lookups.reads();
         let bytes = bytes + self.writes.bytes() + self.lookups.read_bytes();
         if count >= MAX_PENDING_REQUESTS || (count > 0 && bytes > MAX_PENDING_BYTES) {
@@ -212,13 +218,14 @@ impl ClientState {
         Err(Error::new(ErrorKind::Overloaded, text))
     }
 
-    /// Ends the sessions, and then the client.
+    /// Starts to end the sessions, unless the client is closing already. `settle` ends the client.
     fn begin_close(&mut self, timeout: Duration) -> &mut ClientClosing {
-        self.closing.get_or_insert_with(|| {
+        if self.closing.is_none() {
             self.writes.end_sessions(&mut self.cx);
             self.upkeep_at = self.cx.now;
-            ClientClosing { deadline: self.cx.now.after(timeout), responses: Vec::new() }
-        })
+        }
+        let deadline = self.cx.now.after(timeout);
+        self.closing.get_or_insert(ClientClosing { deadline, responses: Vec::new() })
     }
 
     /// Closes the client in the background, because it has no handles left.
@@ -228,18 +235,10 @@ impl ClientState {
 
     /// Does the work that is due. Returns a link to open, and when to call again.
     pub(super) fn tick(&mut self) -> (Option<NewLink>, Instant) {
+        let link = self.next_link();
+
         let cx = &mut self.cx;
-        let number = self.connection.tick(cx);
-        let position = self.connection.position;
-        let link =
-            number.map(|number| NewLink { number, position, is_probe: false }).or_else(|| {
-                let number = self.balancer.tick(cx)?;
-                Some(NewLink {
-                    number,
-                    position: position + self.balancer.distance(),
-                    is_probe: true,
-                })
-            });
+
         while let Some(timer) = self.timers.take_expired(cx.now) {
             cx.wakeups.responses.push((timer, Response::Done));
         }
@@ -255,10 +254,21 @@ impl ClientState {
                 self.watchers.end_where(cx, &RemoteEnd::NoLeader, |spec| spec.needs_leader);
             }
         }
+
         self.settle();
         self.cx.has_output = true;
         self.planned_tick = self.wake_at();
         (link, self.planned_tick)
+    }
+
+    /// Returns the link to open now, if the connection or the balancer needs one.
+    fn next_link(&mut self) -> Option<NewLink> {
+        if let Some(number) = self.connection.tick(&mut self.cx) {
+            return Some(NewLink { number, position: self.connection.position, is_probe: false });
+        }
+        let number = self.balancer.tick(&mut self.cx)?;
+        let position = self.connection.position + self.balancer.distance();
+        Some(NewLink { number, position, is_probe: true })
     }
 
     /// Lets the agent do its work, and ends a closing client if nothing is left to do.
@@ -266,14 +276,19 @@ impl ClientState {
         let cx = &mut self.cx;
         self.writes.maintain(cx);
         let is_idle = self.writes.is_closed(cx) && self.lookups.reads() == 0;
-        let Some(closing) = self.closing.as_mut().filter(|it| is_idle || it.deadline <= cx.now)
-        else {
+        let Some(closing) = &mut self.closing else { return };
+        if !is_idle && cx.now < closing.deadline {
             return;
-        };
+        }
+
         for response in closing.responses.drain(..) {
-            let text = "the deadline passed before the sessions were closed: they expire instead";
-            let late = || Response::Failed(Error::new(ErrorKind::Timeout, text));
-            cx.wakeups.responses.push((response, if is_idle { Response::Done } else { late() }));
+            if is_idle {
+                cx.wakeups.responses.push((response, Response::Done));
+            } else {
+                let text =
+                    "the deadline passed before the sessions were closed: they expire instead";
+                cx.fail(response, Error::new(ErrorKind::Timeout, text));
+            }
         }
         cx.end = Some(disconnected_error());
     }
@@ -284,7 +299,7 @@ impl ClientState {
             self.timers.next_due(),
             self.writes.leases.managed.next_due(),
             self.closing.as_ref().map(|closing| closing.deadline),
-            // A ping that is due already waits for the link.
+            // A ping that is already due needs no tick: the next `poll_output` sends it.
             self.ping_at().filter(|at| *at > cx.now),
         ];
         let at = self.upkeep_at.min(self.connection.wake_at(cx)).min(cx.deadlines.earliest());
@@ -312,7 +327,8 @@ impl ClientState {
             match (lane, frame) {
                 _ if !self.connection.is_current(link) || self.cx.end.is_some() => break,
                 (Lane::Bulk, frame) => self.process(link, frame),
-                // A renewal shows no revision, and has overtaken frames with lower ones.
+                // The urgent lane carries only the responses to renewals. Ignore their revisions,
+                // because they may have overtaken bulk frames with lower revisions.
                 (_, MemberFrame { message: MemberMessage::Written { sequence, response }, .. }) => {
                     self.writes.on_written(&mut self.cx, sequence, response);
                 }
@@ -326,29 +342,33 @@ impl ClientState {
     fn process(&mut self, link: u64, MemberFrame { term, revision, message }: MemberFrame) {
         let is_welcomed = self.cx.route.is_some();
         let cx = &mut self.cx;
-        let is_own = |cluster: ClusterId| [cluster, ClusterId::new(0)].contains(&cx.info.cluster);
+        let accepts_cluster = |cluster| !cx.was_served() || cluster == cx.info.cluster;
         match message {
             MemberMessage::Refused(error) => {
-                // A client that was never served is configured wrongly, and says so at once.
+                // If no member has ever served the client, its configuration is wrong. It ends at
+                // once, so that `connect` fails with the reason.
                 let is_refusal = error.is_permission_denied()
                     || error.is_unsupported_format()
                     || error.is_foreign();
                 if is_refusal && !cx.was_served() {
-                    return cx.end = Some(error);
+                    cx.end = Some(error);
+                } else {
+                    self.fail_link(link, LinkFailure { reason: error.to_string(), is_refusal });
                 }
-                return self.fail_link(link, LinkFailure { reason: error.to_string(), is_refusal });
+                return;
             }
             MemberMessage::Welcome { format, cluster, member, limits, .. }
                 if !is_welcomed
                     && FormatRange::SUPPORTED.contains(format)
-                    && is_own(cluster)
+                    && accepts_cluster(cluster)
                     && !limits.election_timeout.is_zero() =>
             {
                 cx.info.format = format;
                 self.on_welcome(cluster, member, limits);
             }
             _ if !is_welcomed || revision < cx.info.revision => {
-                return self.fail_link(link, LinkFailure::temporary(INVALID_FRAME));
+                self.fail_link(link, LinkFailure::temporary(INVALID_FRAME));
+                return;
             }
             MemberMessage::Welcome { .. } => {}
             MemberMessage::Pong { number, is_current, has_leader, watched, clients } => {
@@ -368,6 +388,7 @@ impl ClientState {
             MemberMessage::Reply { id, response } => self.lookups.on_reply(cx, id, response),
             MemberMessage::Page { id, events, next } => self.watchers.on_page(cx, id, events, next),
         }
+
         // Callers receive their responses after the lock is released, so they see this revision.
         self.cx.info.term = term;
         self.cx.info.revision = revision.max(self.cx.info.revision);
@@ -391,6 +412,7 @@ impl ClientState {
         cx.info.cluster = cluster;
         cx.info.member = member;
         self.upkeep_at = self.upkeep_at.min(cx.now.after(limits.election_timeout / 2));
+
         self.connection.on_welcome(cx);
         self.balancer.on_welcome(cx);
         self.writes.on_new_link(cx.now);
@@ -398,16 +420,18 @@ impl ClientState {
         self.watchers.on_new_link();
     }
 
-    /// Ends a probe, and moves to its member if that has fewer clients.
+    /// Ends a probe, and moves to the member that has answered if it has fewer clients.
     pub(super) fn on_probe_answer(&mut self, number: u64, answer: Option<&MemberMessage>) {
         let is_better = self.balancer.on_answer(&mut self.cx, number, answer);
-        let is_better = is_better && !self.cx.has_tied_leases;
-        if is_better && self.closing.is_none() && self.writes.bytes() <= MAX_MOVED_BYTES {
+        let can_move = !self.cx.has_tied_leases
+            && self.closing.is_none()
+            && self.writes.bytes() <= MAX_MOVED_BYTES;
+        if is_better && can_move {
             self.connection.move_by(&mut self.cx, self.balancer.distance());
         }
     }
 
-    /// Returns the frames that are due. Without any, exchanges the waker of the link.
+    /// Returns the next bytes of a link. If there are none, registers `waker` for further output.
     pub(super) fn poll_output(
         &mut self,
         link: u64,
@@ -418,7 +442,10 @@ impl ClientState {
             return Poll::Ready(None);
         }
         self.settle();
-        self.connection.take_hello(&self.cx).iter().for_each(|it| stream.send(Lane::Bulk, it));
+
+        if let Some(hello) = self.connection.take_hello(&self.cx) {
+            stream.send(Lane::Bulk, &hello);
+        }
         if self.cx.route.is_some() {
             let has_room = stream.has_room();
             if has_room {
@@ -436,6 +463,7 @@ impl ClientState {
                 self.lookups.send(&mut self.cx, stream);
             }
         }
+
         self.cx.has_output = false;
         let output = stream.take_output(self.cx.now, self.cx.limits.election_timeout);
         if output.is_none() {
@@ -452,20 +480,30 @@ impl ClientState {
         self.lookups.fail_all(cx, end);
         self.watchers.shut_down(cx);
         let closers = self.closing.take().into_iter().flat_map(|closing| closing.responses);
-        self.timers.take_all().chain(closers).for_each(|it| cx.fail(it, end.duplicate()));
+        for response in self.timers.take_all().chain(closers) {
+            cx.fail(response, end.duplicate());
+        }
         cx.wakeups.wakers.extend(self.connection.close());
         self.balancer.end_probe(cx);
     }
 
     pub(super) fn take_wakeups(&mut self) -> ClientWakeups {
         self.writes.take_responses(&mut self.cx);
+
+        // Count every slow call, but log at most the first one.
         let now = self.cx.now;
         let threshold = self.cx.limits.slow_call_threshold;
-        let senders = self.cx.wakeups.responses.iter_mut().map(|(sender, _)| sender);
-        let slow = senders.filter(|sender| SlowCallLog::is_slow(now, threshold, sender));
-        if let Some(call) = slow.fold(None, |first, it| first.or(self.slow_calls.record(now, it))) {
+        let mut first_slow_call = None;
+        for (sender, _) in &mut self.cx.wakeups.responses {
+            if SlowCallLog::is_slow(now, threshold, sender) {
+                let slow_call = self.slow_calls.record(now, sender);
+                first_slow_call = first_slow_call.or(slow_call);
+            }
+        }
+        if let Some(call) = first_slow_call {
             self.cx.log(move |cluster| call.log(cluster, None));
         }
+
         if std::mem::take(&mut self.cx.has_output) {
             self.cx.wakeups.wakers.extend(self.connection.take_output_waker());
         }
@@ -498,14 +536,14 @@ impl ClientContext {
         self.wakeups.log_events.push(Box::new(move || event(cluster)));
     }
 
-    /// Returns between a half and all of `max`, so that many clients do not act at the same time.
+    /// Returns a random duration from `max / 2` to `max`, so that clients do not act in step.
     pub(super) fn jitter(&self, max: Duration) -> Duration {
         let random =
             (self.info.client.unwrap_or(0) ^ self.now.nanos()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         max / 512 * (256 + u32::from(random.to_be_bytes()[0]))
     }
 
-    /// Returns the interval that a member has by default between its heartbeats.
+    /// Returns the default interval between the heartbeats of a member.
     pub(super) fn heartbeat(&self) -> Duration {
         self.limits.election_timeout / 10
     }
@@ -539,12 +577,16 @@ impl AgentContext for ClientContext {
         self.info.format
     }
 
-    /// Only the sequence is used: a frame has the origin and the watermark of its own time.
+    /// Returns a placeholder of which only the sequence is used. `ClientWrites::send` puts the
+    /// current origin and watermark into each frame.
     fn origin(&self, sequence: u64, watermark: u64) -> Origin {
-        let node = NodeId::default();
-        let incarnation = Incarnation::default();
-        let boot = BootId::default();
-        Origin { node, incarnation, boot, sequence, watermark }
+        Origin {
+            node: NodeId::default(),
+            incarnation: Incarnation::default(),
+            boot: BootId::default(),
+            sequence,
+            watermark,
+        }
     }
 
     fn route(&self) -> Option<u64> {
@@ -574,8 +616,11 @@ impl AgentContext for ClientContext {
 
 impl ClientWakeups {
     pub(super) fn send(self) {
-        // Sessions and watchers first: the caller of a write then finds them up to date.
-        self.lost_leases.iter().for_each(|lease| WakerSet::wake(&lease.wakers));
+        // Wake the sessions and watchers first, so that the caller of a write finds them up to
+        // date.
+        for lease in &self.lost_leases {
+            WakerSet::wake(&lease.wakers);
+        }
         contain_panics("a waker", self.wakers, Waker::wake);
         contain_panics("the waker of a call", self.responses, |(sender, response)| {
             sender.send(response.into_result());

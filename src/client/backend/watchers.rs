@@ -18,13 +18,15 @@ pub(super) struct ClientWatchers {
     watchers: BTreeMap<u64, ClientWatcher>,
     /// The watchers that may need a page.
     to_pull: BTreeSet<u64>,
+    /// The ids for which the link must send a cancellation.
     cancelled: Vec<u64>,
     /// The queues of watch sets. The end of the client wakes their consumers.
     pub(super) queues: BTreeMap<u64, Arc<NotifierQueue>>,
-    /// Whether a watcher waits for the member to report how far it is.
+    /// Whether a watcher waits for a progress report, which arrives with the next pong.
     wants_ping: bool,
     /// The shortest interval of progress notifications.
     progress_interval: Option<Duration>,
+    /// What the watchers count towards `MAX_WAIT_BYTES`.
     bytes: usize,
 }
 
@@ -40,7 +42,7 @@ enum PullState {
     Unknown,
     /// The member waits for the next pull.
     Paused,
-    /// The client waits for a page. It has requested it after this number of pings.
+    /// The client waits for a page. The link had sent this number of pings before the request.
     Pulled(u64),
 }
 
@@ -57,6 +59,7 @@ impl ClientWatchers {
         self.progress_interval = shorter(self.progress_interval, watcher.spec().progress_interval);
         self.watchers.insert(id, ClientWatcher { watcher, pull: PullState::Unknown, bytes });
         self.bytes += bytes;
+        // Request the first page.
         self.change(cx, id, |_| ());
         id
     }
@@ -78,7 +81,9 @@ impl ClientWatchers {
         &self.watchers[&id].watcher
     }
 
-    /// Changes a watcher, and then requests what it needs.
+    /// Runs `change` on a watcher, then requests its next page if it wants one.
+    ///
+    /// If the watcher has ended, cancels it on the member instead.
     pub(super) fn change<T>(
         &mut self,
         cx: &mut ClientContext,
@@ -88,10 +93,14 @@ impl ClientWatchers {
         let entry = self.watchers.get_mut(&id).expect("a cursor has a watcher");
         let result = change(&mut entry.watcher);
         if entry.watcher.wants_page() {
-            let needs_pull = !matches!(entry.pull, PullState::Pulled(_)) && self.to_pull.insert(id);
-            let needs_ping = entry.watcher.wants_progress();
-            self.wants_ping |= needs_ping;
-            cx.has_output |= needs_pull || needs_ping;
+            if !matches!(entry.pull, PullState::Pulled(_)) {
+                let is_new_pull = self.to_pull.insert(id);
+                cx.has_output |= is_new_pull;
+            }
+            if entry.watcher.wants_progress() {
+                self.wants_ping = true;
+                cx.has_output = true;
+            }
         } else if entry.watcher.has_ended() && entry.pull != PullState::Unknown {
             entry.pull = PullState::Unknown;
             self.cancelled.push(id);
@@ -110,21 +119,28 @@ impl ClientWatchers {
 
     /// Sends the cancellations and the pulls. The link has sent `pings` pings.
     pub(super) fn send(&mut self, pings: u64, out: &mut LinkStream) {
-        self.cancelled.drain(..).for_each(|id| out.send(Lane::Bulk, &ClientFrame::Cancel { id }));
+        for id in self.cancelled.drain(..) {
+            out.send(Lane::Bulk, &ClientFrame::Cancel { id });
+        }
+
         while let Some(id) = self.to_pull.pop_first() {
             let ClientWatcher { watcher, pull, .. } =
                 self.watchers.get_mut(&id).expect("it was not removed");
-            let spec = watcher.spec();
-            let from = watcher.resume_at();
+            if !watcher.wants_page() {
+                continue;
+            }
             let frame = match pull {
-                _ if !watcher.wants_page() => continue,
                 PullState::Pulled(_) => continue,
                 PullState::Paused => ClientFrame::Pull { id },
                 PullState::Unknown => {
-                    let range = spec.range.clone();
-                    let filter = spec.filter;
-                    let include_prev = spec.include_prev;
-                    ClientFrame::Watch { id, range, from, filter, include_prev }
+                    let spec = watcher.spec();
+                    ClientFrame::Watch {
+                        id,
+                        range: spec.range.clone(),
+                        from: watcher.resume_at(),
+                        filter: spec.filter,
+                        include_prev: spec.include_prev,
+                    }
                 }
             };
             out.send(Lane::Bulk, &frame);
@@ -134,8 +150,10 @@ impl ClientWatchers {
 
     /// Returns the time between two pings, at most `usual`.
     pub(super) fn ping_interval(&self, usual: Duration) -> Duration {
-        let for_progress = self.progress_interval.map_or(usual, |interval| usual.min(interval / 2));
-        if self.wants_ping { Duration::ZERO } else { for_progress }
+        if self.wants_ping {
+            return Duration::ZERO;
+        }
+        self.progress_interval.map_or(usual, |interval| usual.min(interval / 2))
     }
 
     pub(super) fn on_ping(&mut self) {
@@ -172,9 +190,10 @@ impl ClientWatchers {
     }
 
     pub(super) fn on_failed(&mut self, cx: &mut ClientContext, id: u64, error: Error) {
-        let end = error
-            .compacted_revision()
-            .map_or_else(|| RemoteEnd::Failed(Arc::new(error)), RemoteEnd::Compacted);
+        let end = match error.compacted_revision() {
+            Some(compacted) => RemoteEnd::Compacted(compacted),
+            None => RemoteEnd::Failed(Arc::new(error)),
+        };
         let waker = self.change(cx, id, |watcher| watcher.end(end));
         cx.wakeups.wakers.extend(waker);
     }
@@ -187,8 +206,9 @@ impl ClientWatchers {
         must_end: impl Fn(&WatchSpec) -> bool,
     ) {
         let selects = |watcher: &RemoteWatcher| must_end(watcher.spec()) && !watcher.has_ended();
-        let ids = self.watchers.iter().filter(|(_, entry)| selects(&entry.watcher));
-        for id in ids.map(|(id, _)| *id).collect::<Vec<_>>() {
+        let selected = self.watchers.iter().filter(|(_, entry)| selects(&entry.watcher));
+        let ids: Vec<u64> = selected.map(|(id, _)| *id).collect();
+        for id in ids {
             let waker = self.change(cx, id, |watcher| watcher.end(end.clone()));
             cx.wakeups.wakers.extend(waker);
         }
@@ -208,6 +228,7 @@ impl ClientWatchers {
     }
 }
 
+/// Returns the shorter of two optional intervals.
 fn shorter(one: Option<Duration>, other: Option<Duration>) -> Option<Duration> {
     one.into_iter().chain(other).min()
 }

@@ -5,10 +5,10 @@
 //! members the client sends it. Further writes wait in the client. Renewals are harmless to repeat,
 //! so they need no origin and overtake all other writes.
 //!
-//! The cluster evicts origins that are not used. The client takes a new one only after a member has
-//! reported that, and all writes in flight have their responses. So a delayed write never lands
-//! after its own cleanup. A write that only this member has seen is sent again with the new origin.
-//! The outcome of one that an earlier link has sent is unknown.
+//! The cluster evicts origins that are not used. The client takes a new origin only after a member
+//! has reported the eviction, and all writes in flight have their responses. So a delayed write is
+//! never applied after its own cleanup. A write that only the current member has seen is sent again
+//! with the new origin. A write that an earlier link has also sent fails with an unknown outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,15 +21,15 @@ use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, RelayedWrite};
 use crate::client::stream::{LinkStream, MAX_UNSENT_BYTES};
 use crate::error::{Error, ErrorKind};
 use crate::requests::{
-    AgentContext, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites, RequestId, WriteOwner,
+    AgentContext, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites, Request, RequestId,
+    Response, ResponseSender, WriteOwner,
 };
-use crate::requests::{Request, Response, ResponseSender};
 use crate::state_machine::{
     CLIENT_WINDOW, COMMAND_HEADER_BYTES, Command, CommandResponse, Rejection, encoded_sequence,
 };
 use crate::transport::Lane;
 
-/// The id of the agent's request to end the sessions. Those of callers count from 1.
+/// The id of the agent's request to end the sessions. The ids of callers start at 1.
 const END_SESSIONS: RequestId = RequestId(0);
 
 pub(super) struct ClientWrites {
@@ -37,14 +37,17 @@ pub(super) struct ClientWrites {
     pub(super) leases: LeaseAgent,
     origin: OriginState,
     callers: BTreeMap<RequestId, WriteCaller>,
-    /// The writes of callers that wait for room in the window, with their deadlines.
-    backlog: VecDeque<(RequestId, Request, Instant)>,
-    /// The size of the writes of all callers, and of those in the backlog.
+    /// The writes of callers that wait for room in the window.
+    backlog: VecDeque<BacklogWrite>,
+    /// The size of the writes of all callers, including the backlog.
     bytes: usize,
+    /// The size of the writes in the backlog.
     backlog_bytes: usize,
-    /// The cleanup that a member has refused. The agent would repeat it as soon as it learns that.
+    /// The cleanup writes that a member has refused, with their responses. The agent receives these
+    /// responses only at the next upkeep, because it repeats a failed cleanup at once.
     refused: Vec<(LeaseWrite, Response)>,
-    /// Whether a write was not sent, because it had no origin, or the link or the window no room.
+    /// Whether the last `send` has skipped a write, because the client had no origin, or because
+    /// the link or the window was full.
     has_skipped: bool,
     have_sessions_ended: bool,
 }
@@ -59,9 +62,17 @@ enum OriginState {
     Evicted,
 }
 
+/// A write of a caller that the agent has not received yet.
+struct BacklogWrite {
+    id: RequestId,
+    request: Request,
+    deadline: Instant,
+}
+
 struct WriteCaller {
     response: ResponseSender,
     bytes: usize,
+    /// Whether the write is a compaction that waits until the member has freed the memory.
     is_physical: bool,
 }
 
@@ -99,17 +110,19 @@ impl ClientWrites {
         } else {
             cx.add_deadline(deadline);
             self.backlog_bytes += bytes;
-            self.backlog.push_back((id, request, deadline));
+            self.backlog.push_back(BacklogWrite { id, request, deadline });
         }
         cx.has_output = true;
     }
 
-    /// Passes the writes of callers to the agent as far as there is room, and lets it make its own.
+    /// Passes writes from the backlog to the agent while the window has room.
+    ///
+    /// The agent then adds its own writes, such as renewals and cleanup.
     pub(super) fn maintain(&mut self, cx: &mut ClientContext) {
         self.take_responses(cx);
         while self.pending.len() < CLIENT_WINDOW
             && self.bytes - self.backlog_bytes < MAX_FLIGHT_BYTES
-            && let Some((id, request, deadline)) = self.backlog.pop_front()
+            && let Some(BacklogWrite { id, request, deadline }) = self.backlog.pop_front()
         {
             self.backlog_bytes -= request.payload_bytes();
             match request {
@@ -141,7 +154,8 @@ impl ClientWrites {
             self.pending.rewind();
         }
 
-        // A write that waits here can still expire without an unknown outcome.
+        // Hold writes back while the link is full. If the deadline of an unsent write passes, its
+        // caller knows that it was not applied.
         let mut unsent = out.unsent_bytes();
         let batch = self.pending.next_batch(cx, usize::MAX, |position, write| {
             if is_renewal(write) {
@@ -157,7 +171,7 @@ impl ClientWrites {
         for payload in batch {
             let sequence = encoded_sequence(&payload);
             let command = payload.slice(COMMAND_HEADER_BYTES..);
-            // This member may have a lower limit than the one at the time of the call.
+            // The current member may have a lower limit than the member at the time of the call.
             if let Err(error) = cx.check_frame_size(command.len()) {
                 self.on_refused(cx, sequence, error);
                 continue;
@@ -174,6 +188,7 @@ impl ClientWrites {
         }
     }
 
+    /// Requests an origin if a write needs one, and no write is in flight with an evicted origin.
     fn request_origin(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
         let is_in_flight = |write: &PendingWrite| {
             !is_renewal(write) && cx.route.is_some_and(|route| write.is_sent_on(route))
@@ -201,7 +216,7 @@ impl ClientWrites {
             Response::Applied(CommandResponse::OriginOpened(origin)) => {
                 self.origin = OriginState::Open(origin);
             }
-            // The member would refuse the writes for the same reason.
+            // Fail the waiting writes too: the member would refuse them for the same reason.
             Response::Failed(error) if error.is_no_space() || error.is_overloaded() => {
                 let refusal = || Error::new(error.kind(), error.to_string());
                 self.fail_where(cx, |write| {
@@ -228,16 +243,19 @@ impl ClientWrites {
                 self.on_refused(cx, sequence, rejection.into());
             }
             Response::Applied(response) => {
-                // A repeated revocation may concern an earlier lease with the same id.
-                if let (CommandResponse::Revoked { lease, .. }, 1) = (&response, write.attempts) {
+                // Trust only the first attempt. The response to a repeated revocation may concern
+                // an earlier lease with the same id.
+                if let CommandResponse::Revoked { lease, .. } = &response
+                    && write.attempts == 1
+                {
                     self.leases.on_lease_ended(cx, *lease);
                 }
-                let completed = self.pending.on_applied(cx.now, sequence, response);
-                completed
-                    .into_iter()
-                    .for_each(|(owner, response)| self.complete(cx, owner, response));
+                if let Some((owner, response)) = self.pending.on_applied(cx.now, sequence, response)
+                {
+                    self.complete(cx, owner, response);
+                }
             }
-            // A member waits at most for its own request timeout.
+            // The member has given up at its own request timeout, so send the write again.
             Response::Failed(error) if error.is_timeout() && cx.now < write.deadline => {
                 self.pending.retry(sequence, error.is_unknown());
             }
@@ -253,6 +271,7 @@ impl ClientWrites {
         match (owner, response) {
             (WriteOwner::Lease(write @ LeaseWrite::Deletion(_)), response) => {
                 let response = match response {
+                    // Repeating the cleanup cannot help, so report it to the agent as done.
                     Response::Failed(error) if is_final => {
                         cx.log(move |cluster| report_lost_cleanup(cluster, &error));
                         Response::Applied(CommandResponse::Empty)
@@ -282,9 +301,10 @@ impl ClientWrites {
             self.complete(cx, owner, response);
         }
         self.leases.expire(cx);
+
         let reason =
             cx.unavailability().unwrap_or_else(|| "while earlier writes were pending".to_owned());
-        self.backlog.retain(|(id, request, deadline)| {
+        self.backlog.retain(|BacklogWrite { id, request, deadline }| {
             let has_passed = cx.has_passed(*deadline);
             if has_passed {
                 self.backlog_bytes -= request.payload_bytes();
@@ -295,11 +315,11 @@ impl ClientWrites {
         });
     }
 
-    /// Fails the writes of all callers. The agent keeps its own, for the next link.
+    /// Fails the writes of all callers. The agent's own writes stay pending for the next link.
     pub(super) fn fail_callers(&mut self, cx: &mut ClientContext, error: &Error) {
         self.fail_where(cx, |write| write.owner.is_caller().then(|| error.duplicate()));
         self.backlog_bytes = 0;
-        for (id, ..) in self.backlog.drain(..) {
+        for BacklogWrite { id, .. } in self.backlog.drain(..) {
             cx.respond(id, Response::Failed(error.duplicate()));
         }
     }
@@ -348,11 +368,10 @@ impl ClientWrites {
         self.take_responses(cx);
         self.leases.releases.close();
         self.leases.end_where(cx, |_| true);
-        for (id, ..) in self.backlog.drain(..) {
-            self.callers
-                .remove(&id)
-                .into_iter()
-                .for_each(|it| cx.fail(it.response, end.duplicate()));
+        for BacklogWrite { id, .. } in self.backlog.drain(..) {
+            if let Some(caller) = self.callers.remove(&id) {
+                cx.fail(caller.response, end.duplicate());
+            }
         }
         for caller in std::mem::take(&mut self.callers).into_values() {
             cx.fail(caller.response, end.duplicate().with_unknown_outcome());

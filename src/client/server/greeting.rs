@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::ServedClient;
 use crate::base::format::{Format, FormatRange};
-use crate::base::ids::{ClusterId, Revision};
+use crate::base::ids::{ClusterId, Revision, Term};
 use crate::base::sync::atomic::Ordering;
 use crate::base::time::Instant;
 use crate::client::frame::{MemberFrame, MemberMessage};
@@ -33,7 +33,7 @@ impl ServedClient {
         Ok(admin.accept(&self.name, &self.store, std::mem::take(stream)))
     }
 
-    /// Waits until this member can serve a client that has seen a revision of a cluster.
+    /// Waits until this member can serve a client that has seen the revision `seen` of `cluster`.
     pub(super) async fn welcome(
         &self,
         formats: FormatRange,
@@ -44,13 +44,16 @@ impl ServedClient {
         self.server.backend.check_readable()?;
         let before = self.store.info();
         let limits = self.store.limits();
-        // The read also keeps a new client from choosing a cluster that may never open.
+        // Catch up with a linearizable read. A new client has no cluster yet and always causes this
+        // read, which keeps it from choosing a cluster that may never open.
         if before.cluster != cluster || before.revision < seen {
             self.store.submit::<()>(Request::Probe, limits.election_timeout).await?;
         }
+
         let info = self.store.info();
         if cluster.get() != 0 && (info.cluster != cluster || info.revision < seen) {
-            // The text has no current revision, so that the client lists it once for all members.
+            // The text omits the member's own revision. It is then the same for all members, and
+            // the client lists it only once.
             let cause = if info.cluster == cluster {
                 format!("the member lacks revision {seen}, which the client has seen")
             } else {
@@ -59,16 +62,16 @@ impl ServedClient {
             let text = format!("{cause}: if the cluster was replaced, connect anew");
             return Err(Error::new(ErrorKind::Foreign, text));
         }
+
         let format = link_format(info.format, limits.formats, formats)?;
         self.presence.lock().report_connection();
         let BackendInfo { cluster, member, .. } = info;
-        let links = &self.server.links;
-        let clients = links.load(Ordering::Relaxed);
+        let clients = self.server.links.load(Ordering::Relaxed);
         Ok(MemberMessage::Welcome { format, cluster, member, limits, clients })
     }
 }
 
-/// Returns the format of a link: that of the cluster, or the one before for an older client.
+/// Returns the format of a link: the cluster's format, or the newest format of an older client.
 fn link_format(cluster: Format, member: FormatRange, client: FormatRange) -> Result<Format> {
     let format = cluster.min(client.newest());
     if member.contains(format) && client.contains(format) {
@@ -82,7 +85,7 @@ fn link_format(cluster: Format, member: FormatRange, client: FormatRange) -> Res
     Err(Error::new(ErrorKind::UnsupportedFormat, text))
 }
 
-/// A link that sends one refusal, after the client has spoken.
+/// A link that sends one refusal, after the first bytes of the client have arrived.
 ///
 /// A transport that closed a socket with unread bytes could discard the refusal.
 pub(super) struct RefusedLink {
@@ -93,9 +96,11 @@ pub(super) struct RefusedLink {
 impl RefusedLink {
     pub(super) fn new(error: Error) -> Self {
         let mut stream = LinkStream::default();
-        let (term, revision) = Default::default();
         let message = MemberMessage::Refused(error);
-        stream.send(Lane::Bulk, &MemberFrame { term, revision, message });
+        stream.send(
+            Lane::Bulk,
+            &MemberFrame { term: Term::default(), revision: Revision::default(), message },
+        );
         Self {
             refusal: stream.take_output(Instant::default(), Duration::ZERO),
             has_received: false,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use super::watchers::LinkWatchers;
 use crate::base::codec::{ByteReader, Malformed, decode_all};
 use crate::base::format::FormatRange;
 use crate::base::ids::{ClusterId, Revision};
-use crate::base::sync::atomic::Ordering;
+use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::base::time::Instant;
 use crate::client::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES, MemberFrame,
@@ -22,14 +22,14 @@ use crate::client::frame::{
 use crate::client::link::{LinkEnd, LinkFailure};
 use crate::client::stream::{LinkStream, MAX_WINDOW_BYTES};
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::watch::{NotifierQueue, WatchSpec};
+use crate::mvcc::watch::WatchSpec;
 use crate::requests::{BackendInfo, Limits, Lookup, Request, Response};
 use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
 use crate::state_machine::{Command, CommandResponse};
 use crate::transport::Lane;
 
-/// At this number of pending requests, the link processes no further frames. A client that keeps
-/// its own limits reaches it only with requests that it has given up.
+/// With this many pending requests, the link processes no further frames. A client that keeps its
+/// own limits gets here only through requests that it has given up.
 const MAX_REQUESTS: usize = 4 * MAX_READS;
 
 /// The number of pending requests that a link may have even if the node is busy with others.
@@ -41,7 +41,8 @@ const MAX_URGENT_BYTES: usize = 256 << 10;
 /// What the link reads ahead in addition to its largest frame: the window, and some renewals.
 const INPUT_BYTES: usize = MAX_WINDOW_BYTES + (64 << 10);
 
-/// The maximum number of frames, and of polls of each kind, before other tasks of the thread run.
+/// The most frames, and the most tasks of each kind, that one poll of the link processes before it
+/// lets the other tasks of the thread run.
 const MAX_STEPS: usize = 128;
 
 pub(super) struct MemberLink {
@@ -49,17 +50,17 @@ pub(super) struct MemberLink {
     limits: Limits,
     stage: LinkStage,
     stream: LinkStream,
-    /// The writes and the reads, by numbers of this link. They cannot be cancelled, because they
-    /// stay in the node until they end.
+    /// The writes and the reads, with ids from `last_request`. The client cannot cancel them,
+    /// because they stay in the node until they end.
     requests: LinkTasks,
     /// The requests from the urgent lane.
     renewals: LinkTasks,
     last_request: u64,
-    /// What the link has added to [`pending`](super::ClientServerShared::pending).
-    counted: [usize; 2],
+    /// What the link has added to the totals in [`ClientServerShared`](super::ClientServerShared).
+    counted: PendingLoad,
     /// The sequences of the writes whose responses are not sent yet.
     writes: BTreeSet<u64>,
-    /// Completed requests. Their messages follow those of the watchers that they have concerned.
+    /// The responses to completed requests. They are sent after the events that they have caused.
     completed: VecDeque<MemberMessage>,
     /// The waiting lookups, by the ids of the client.
     waits: LinkTasks,
@@ -68,10 +69,18 @@ pub(super) struct MemberLink {
     ping: Option<u64>,
     /// When the last pong was sent.
     ponged_at: Instant,
-    /// Whether the client has waited so long for that pong that it may have left.
+    /// Whether the last pong followed the one before by an election timeout or more. The client may
+    /// then have left because this member was silent.
     was_silent: bool,
     /// The end that takes over, if the client is an administrator.
     successor: Option<Box<dyn LinkEnd>>,
+}
+
+/// The number and the size of the requests that a link has in the node.
+#[derive(Clone, Copy, Default)]
+struct PendingLoad {
+    requests: usize,
+    bytes: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -79,7 +88,7 @@ enum LinkStage {
     New,
     /// The member catches up with the revision that the client has seen.
     Greeted(Revision),
-    /// With the state of the member at its last message.
+    /// The member serves the client. The value is the state of the member at its last message.
     Welcomed(BackendInfo),
     Ended,
 }
@@ -96,7 +105,7 @@ impl MemberLink {
             requests: LinkTasks::default(),
             renewals: LinkTasks::default(),
             last_request: 0,
-            counted: [0; 2],
+            counted: PendingLoad::default(),
             writes: BTreeSet::new(),
             completed: VecDeque::new(),
             waits: LinkTasks::default(),
@@ -114,40 +123,53 @@ impl MemberLink {
 
     /// Returns whether the next frame of a lane has arrived and may be processed.
     fn can_process(&self, lane: Lane) -> bool {
-        let is_urgent = lane == Lane::Urgent;
-        let (tasks, completed) =
-            if is_urgent { (&self.renewals, 0) } else { (&self.requests, self.completed.len()) };
-        matches!(self.stage, LinkStage::New | LinkStage::Welcomed(_))
-            && self.stream.has_frame(lane)
-            && (is_urgent || self.stream.has_room())
-            && tasks.len() + completed < MAX_REQUESTS
-            && tasks.bytes() < if is_urgent { MAX_URGENT_BYTES } else { 3 * MAX_FLIGHT_BYTES }
-            && (tasks.len() < ASSURED_REQUESTS || !self.is_node_busy(lane))
+        if !matches!(self.stage, LinkStage::New | LinkStage::Welcomed(_))
+            || !self.stream.has_frame(lane)
+        {
+            return false;
+        }
+        let tasks = if lane == Lane::Urgent { &self.renewals } else { &self.requests };
+        let has_room = match lane {
+            Lane::Urgent => tasks.len() < MAX_REQUESTS && tasks.bytes() < MAX_URGENT_BYTES,
+            Lane::Bulk => {
+                self.stream.has_room()
+                    && tasks.len() + self.completed.len() < MAX_REQUESTS
+                    && tasks.bytes() < 3 * MAX_FLIGHT_BYTES
+            }
+        };
+        has_room && (tasks.len() < ASSURED_REQUESTS || !self.is_node_busy(lane))
     }
 
-    /// Returns whether the clients have half of the requests that the node accepts.
+    /// Returns whether all clients together use half of the room that the node has for requests.
     ///
-    /// Busy clients then wait, and leave the rest to the others and to the callers on the node.
+    /// Busy clients then wait, and leave the other half to quiet clients and to local callers.
     fn is_node_busy(&self, lane: Lane) -> bool {
-        let [requests, bytes] = &self.client.server.pending;
-        requests.load(Ordering::Relaxed) >= self.limits.max_pending_requests / 2
+        let server = &self.client.server;
+        server.pending_requests.load(Ordering::Relaxed) >= self.limits.max_pending_requests / 2
             || (lane == Lane::Bulk
-                && bytes.load(Ordering::Relaxed) >= self.limits.max_pending_bytes / 2)
+                && server.pending_bytes.load(Ordering::Relaxed)
+                    >= self.limits.max_pending_bytes / 2)
     }
 
-    /// Returns the number and the size of the requests that the link has in the node.
-    fn pending(&self) -> [usize; 2] {
-        [self.requests.len() + self.renewals.len(), self.requests.bytes() + self.renewals.bytes()]
+    fn pending(&self) -> PendingLoad {
+        PendingLoad {
+            requests: self.requests.len() + self.renewals.len(),
+            bytes: self.requests.bytes() + self.renewals.bytes(),
+        }
     }
 
-    /// Sets the number and the size of the requests that the link has in the node.
-    fn count_pending(&mut self, pending: [usize; 2]) {
-        let counted = std::mem::replace(&mut self.counted, pending);
-        for ((total, old), new) in self.client.server.pending.iter().zip(counted).zip(pending) {
+    /// Replaces this link's part of the totals of all links with `pending`.
+    fn count_pending(&mut self, pending: PendingLoad) {
+        let adjust = |total: &AtomicUsize, old: usize, new: usize| {
             if new != old {
+                // The addition wraps around, so it subtracts if `new` is less than `old`.
                 total.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
             }
-        }
+        };
+        let server = &self.client.server;
+        adjust(&server.pending_requests, self.counted.requests, pending.requests);
+        adjust(&server.pending_bytes, self.counted.bytes, pending.bytes);
+        self.counted = pending;
     }
 
     fn process_frames(&mut self, lane: Lane) -> Result<(), Malformed> {
@@ -180,7 +202,8 @@ impl MemberLink {
     }
 
     fn relay(&mut self, lane: Lane, write: RelayedWrite, bytes: usize) -> Result<(), Malformed> {
-        // Each duplicate of a small write could cause a large response.
+        // Refuse a write that is already pending, because each small duplicate could cause a large
+        // response.
         if !self.writes.insert(write.sequence) {
             return Err(Malformed { what: "sequence of a write" });
         }
@@ -222,9 +245,13 @@ impl MemberLink {
             ClientFrame::Watch { id, range, from, filter, include_prev } => {
                 let from = Some(from.max(Revision::new(1)));
                 let spec = WatchSpec { from, filter, include_prev, ..WatchSpec::new(range) };
-                let started = (self.check_wait_room(bytes))
-                    .and_then(|bytes| self.watchers.start(&client.store, id, spec, bytes));
-                started.unwrap_or_else(|error| self.reply_with(id, error));
+                let started = match self.check_wait_room(bytes) {
+                    Ok(bytes) => self.watchers.start(&client.store, id, spec, bytes),
+                    Err(error) => Err(error),
+                };
+                if let Err(error) = started {
+                    self.reply_with(id, error);
+                }
             }
             ClientFrame::Pull { id } => self.watchers.pull(id),
             ClientFrame::Cancel { id } => {
@@ -246,9 +273,11 @@ impl MemberLink {
             |bytes| decode_all(ByteReader::with_limits(bytes, MAX_ITEMS, MAX_DEPTH + 1), "lookup");
         let lookup: Option<Lookup> = lookup.map(decode).transpose()?;
         let waits = lookup.as_ref().is_some_and(Lookup::waits);
-        // The request outlives a link that ends. A client with a later deadline repeats it.
-        let client = Arc::clone(&self.client);
+
+        // Limit the timeout, because the request stays in the node even if the link ends. A client
+        // with a later deadline repeats the request.
         let timeout = timeout.min(self.limits.request_timeout);
+        let client = Arc::clone(&self.client);
         let task = async move {
             let result = match lookup {
                 Some(lookup) => client.look_up(lookup, timeout).await,
@@ -256,6 +285,7 @@ impl MemberLink {
             };
             MemberMessage::Reply { id, response: result.unwrap_or_else(Response::Failed) }
         };
+
         if !waits {
             self.spawn(Lane::Bulk, bytes, task);
             return Ok(());
@@ -267,9 +297,11 @@ impl MemberLink {
         Ok(())
     }
 
-    /// Returns what a new watcher or waiting lookup counts. Fails if the link has too many.
+    /// Returns the bytes that a new watcher or waiting lookup counts. Fails if the link has no
+    /// room.
     fn check_wait_room(&self, frame_bytes: usize) -> Result<usize> {
-        // The client counts no headers of frames, and must fail first.
+        // This limit is higher than the client's, because the client does not count the headers of
+        // frames, and must reach its own limit first.
         let limit = MAX_WAIT_BYTES + MAX_WAIT_BYTES / 4;
         let bytes = self.waits.bytes() + self.watchers.bytes();
         if bytes < limit {
@@ -296,7 +328,7 @@ impl MemberLink {
     }
 
     fn poll_requests(&mut self) {
-        // A new request first lets others join its batch, and needs a second poll.
+        // Poll twice: a new request yields at its first poll, so that others can join its batch.
         for _ in 0..2 {
             for _ in 0..self.requests.ready().queued().min(MAX_STEPS) {
                 if self.completed.len() < MAX_STEPS {
@@ -309,7 +341,9 @@ impl MemberLink {
 
     fn poll_renewals(&mut self) {
         for _ in 0..self.renewals.ready().queued().min(MAX_STEPS) {
-            self.renewals.poll_next().into_iter().for_each(|it| self.send_in(Lane::Urgent, it));
+            if let Some(message) = self.renewals.poll_next() {
+                self.send_in(Lane::Urgent, message);
+            }
         }
     }
 
@@ -317,13 +351,15 @@ impl MemberLink {
     fn poll_bulk(&mut self) {
         self.poll_requests();
         let has_written =
-            self.completed.iter().any(|it| matches!(it, MemberMessage::Written { .. }));
+            self.completed.iter().any(|message| matches!(message, MemberMessage::Written { .. }));
         if has_written && self.waits.bytes() + self.watchers.bytes() > 0 {
             self.client.server.backend.watches().catch_up();
         }
         self.poll_waits();
         self.poll_watchers();
-        // One message in any case, so that busy watchers do not hold back the requests.
+
+        // Send at least one response even without room, so that busy watchers cannot starve the
+        // requests.
         while let Some(message) = self.completed.pop_front() {
             self.send(message);
             if !self.stream.has_room() {
@@ -337,14 +373,19 @@ impl MemberLink {
 
     fn poll_waits(&mut self) {
         for _ in 0..self.waits.ready().queued().min(MAX_STEPS) {
-            self.waits.poll_next().into_iter().for_each(|message| self.send(message));
+            if let Some(message) = self.waits.poll_next() {
+                self.send(message);
+            }
         }
     }
 
     fn poll_watchers(&mut self) {
         for _ in 0..self.watchers.ready().queued().min(MAX_STEPS) {
-            if self.stream.has_room() {
-                self.watchers.poll_next().into_iter().for_each(|message| self.send(message));
+            if !self.stream.has_room() {
+                break;
+            }
+            if let Some(message) = self.watchers.poll_next() {
+                self.send(message);
             }
         }
     }
@@ -356,11 +397,17 @@ impl MemberLink {
         let now = server.store.now();
         let is_arriving =
             self.stream.unread_bytes() > 0 && now.since(self.ponged_at) >= timeout / 2;
-        let Some(number) = self.ping.take().or(is_arriving.then_some(0)) else { return };
+        let number = match self.ping.take() {
+            Some(number) => number,
+            None if is_arriving => 0,
+            None => return,
+        };
+
         self.was_silent = now.since(self.ponged_at) >= timeout;
         self.ponged_at = now;
         self.client.presence.lock().report_connection();
         self.confirm_state();
+
         let watches = server.backend.watches();
         let matched = if self.watchers.bytes() > 0 { watches.catch_up() } else { Revision::new(0) };
         let watched = if self.watchers.are_idle(matched) { matched } else { Revision::new(0) };
@@ -375,7 +422,10 @@ impl MemberLink {
         local.leads_alone() || local.is_current_within(age)
     }
 
-    /// Lets a quorum confirm the state of this member for the next pong, unless it just has.
+    /// Asks a quorum to confirm the state of this member in time for the next pong.
+    ///
+    /// Does nothing if a confirmation has arrived or was requested within a quarter of an election
+    /// timeout.
     fn confirm_state(&self) {
         let server = &self.client.server;
         let timeout = self.limits.election_timeout;
@@ -383,7 +433,8 @@ impl MemberLink {
         let since = Instant::from_nanos(server.confirming_since.load(Ordering::Relaxed));
         if now.since(since) >= timeout / 4 && !self.is_current_within(timeout / 4) {
             server.confirming_since.store(now.nanos(), Ordering::Relaxed);
-            drop(server.store.start(Request::Probe, timeout));
+            // The result is not needed: the next pong asks the node whether it is current.
+            let _ = server.store.start(Request::Probe, timeout);
         }
     }
 
@@ -401,7 +452,8 @@ impl MemberLink {
             (LinkStage::Ended, _) => return,
             (_, MemberMessage::Refused(_)) => LinkStage::Ended,
             (LinkStage::Greeted(seen), _) if info.revision >= seen => LinkStage::Welcomed(info),
-            // A node that heals becomes another member, and its state can go back.
+            // Check the identity and the revision, because a node that heals becomes another
+            // member, and its state can go back.
             (LinkStage::Welcomed(last), message)
                 if info.revision >= last.revision
                     && (info.cluster, info.member) == (last.cluster, last.member)
@@ -411,7 +463,10 @@ impl MemberLink {
             {
                 LinkStage::Welcomed(info)
             }
-            _ => return self.stage = LinkStage::Ended,
+            _ => {
+                self.stage = LinkStage::Ended;
+                return;
+            }
         };
         self.stream.send(lane, &MemberFrame { term: info.term, revision: info.revision, message });
     }
@@ -453,36 +508,44 @@ impl LinkEnd for MemberLink {
         if has_room {
             self.poll_bulk();
         } else {
-            // On a slow link, seconds can pass between two pongs.
+            // On a slow link, seconds can pass between two pongs. Keep the confirmation fresh for
+            // the next one.
             self.confirm_state();
         }
+
         let output = self.stream.take_output(self.client.store.now(), self.election_timeout());
         let has_ended = matches!(self.stage, LinkStage::Ended) && self.stream.unsent_bytes() == 0;
         if output.is_some() || has_ended {
             return Poll::Ready(output);
         }
+
         self.completed.shrink_to_fit();
-        let waits_for = |queue: &NotifierQueue| queue.wait(context.waker());
-        let is_idle = waits_for(self.renewals.ready())
-            && !lanes.into_iter().any(|lane| self.can_process(lane));
+        // `wait` registers the waker, and returns whether the queue is empty.
+        let waker = context.waker();
+        let has_no_renewals = self.renewals.ready().wait(waker);
+        let is_idle = has_no_renewals && !lanes.into_iter().any(|lane| self.can_process(lane));
         if is_idle && !self.stream.has_room() {
-            // A full window is like a write that is blocked.
+            // The window is full. Until the client acknowledges bytes, behave as if the transport
+            // were blocked in a write.
             return self.poll_closed(context).map(|()| None);
         }
         let queues = [self.requests.ready(), self.waits.ready(), self.watchers.ready()];
-        if !is_idle || !queues.into_iter().all(waits_for) {
-            context.waker().wake_by_ref();
+        if !is_idle || !queues.into_iter().all(|queue| queue.wait(waker)) {
+            waker.wake_by_ref();
         }
         Poll::Pending
     }
 
-    /// Consumers wait for a queue in turns, so a client that does not read must not keep its turn.
+    /// Continues to poll the waiting lookups while the client does not read.
+    ///
+    /// The consumers of a job queue are woken in turn, so such a client would otherwise keep its
+    /// turn and block the others.
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        // Its requests end in the node without the link.
-        self.count_pending([0; 2]);
+        // Stop counting the requests of this link. The node completes them without further polls.
+        self.count_pending(PendingLoad::default());
         self.poll_waits();
         if !self.waits.ready().wait(context.waker()) {
-            Waker::wake_by_ref(context.waker());
+            context.waker().wake_by_ref();
         }
         // The last bytes may be a refusal, which the transport should still write.
         Poll::Pending
@@ -502,7 +565,9 @@ impl LinkEnd for MemberLink {
         let timeout = self.limits.election_timeout;
         let is_overdue = self.client.store.now().since(self.ponged_at) >= timeout;
         let may_have_left = if is_overdue {
-            // Without a ping, the client was stalled, not this member. That often precedes a kill.
+            // The pong is overdue. If a ping or other input waits, this member was too slow, and
+            // the client may have moved on. Otherwise the client itself has stalled, which often
+            // happens just before its process is killed.
             self.ping.is_some() || self.stream.unread_bytes() > 0
         } else {
             self.was_silent || !self.is_current_within(timeout)
@@ -515,7 +580,7 @@ impl LinkEnd for MemberLink {
 
 impl Drop for MemberLink {
     fn drop(&mut self) {
-        self.count_pending([0; 2]);
+        self.count_pending(PendingLoad::default());
         self.client.server.links.fetch_sub(1, Ordering::Relaxed);
     }
 }

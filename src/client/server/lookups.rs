@@ -22,8 +22,8 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 /// The maximum size of the keys and values in a chunk.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
 
-/// The number of keys that all reads of one request may return. It bounds the memory of a response
-/// before its size is known.
+/// The most keys that all reads of one request may return together. This bounds the memory of a
+/// response before its size is known.
 const MAX_RESPONSE_KEYS: usize = MAX_RESPONSE_BYTES / 32;
 
 impl ServedClient {
@@ -36,7 +36,8 @@ impl ServedClient {
                 self.read(Lookup::Chunk { query: self.limit_chunk(query)?, freshness }, timeout)
                     .await
             }
-            // The restricted handle checks the access to the key. A wait takes no turn.
+            // The restricted handle checks the access to the key. These lookups only wait, so they
+            // do not take the scan turn, which would block the long reads of the link.
             Lookup::AwaitRevision(_) | Lookup::AwaitKeyGone(_) => {
                 self.store.look_up(lookup, timeout).await?.complete().await
             }
@@ -45,7 +46,7 @@ impl ServedClient {
                 self.store.scope().check_read(&KeyRange::prefix(queue))?;
                 self.store.start(Request::lookup(lookup), timeout)?.await
             }
-            // The futures of the rare lookups would make that of every read large.
+            // Box the rare lookups, whose large futures would enlarge the future of every read.
             other => Box::pin(self.scan_turn.run(self.inspect(other, timeout))).await,
         }
     }
@@ -67,18 +68,18 @@ impl ServedClient {
             }
             Lookup::Hash(at) => {
                 let hashed = store.hash().at(at.unwrap_or_default()).await?;
-                let current = hashed.header.revision;
-                let value = hashed.hash;
                 Response::Hash(KeyHash {
-                    current,
-                    value,
+                    current: hashed.header.revision,
+                    value: hashed.hash,
                     revision: hashed.revision,
                     compacted: hashed.compacted,
                 })
             }
             Lookup::ClientNames(mut keys) => {
                 keys.truncate(MAX_NAMED_LEASES);
-                keys.iter().try_for_each(|key| store.scope().check_read_key(key))?;
+                for key in &keys {
+                    store.scope().check_read_key(key)?;
+                }
                 store.submit(Request::lookup(Lookup::ClientNames(keys)), timeout).await?
             }
             Lookup::MemberNames | Lookup::Clock => {
@@ -105,6 +106,7 @@ impl ServedClient {
         }
         txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;
         store.scope().check_txn(&txn)?;
+
         let max_keys = limit_pages(&mut txn);
         let response = self.read(Lookup::Keys { txn, freshness }, timeout).await?;
         let response = TxnCommandResponse::from_response(response)?;
@@ -143,7 +145,10 @@ impl ServedClient {
     }
 }
 
-/// Limits the reads of a transaction to one key more than each may return. Returns that maximum.
+/// Divides [`MAX_RESPONSE_KEYS`] among the range reads of `txn`, and returns the share of each.
+///
+/// A read without a lower limit of its own is limited to one key more than its share, so that
+/// [`check_pages`] can detect that it has too many keys.
 pub(super) fn limit_pages(txn: &mut TxnCommand) -> usize {
     fn visit(txn: &mut TxnCommand, on_limit: &mut impl FnMut(&mut usize)) {
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
@@ -156,6 +161,7 @@ pub(super) fn limit_pages(txn: &mut TxnCommand) -> usize {
             }
         }
     }
+
     let mut ranges = 0;
     visit(txn, &mut |_| ranges += 1);
     let max_keys = (MAX_RESPONSE_KEYS / usize::max(ranges, 1)).max(1);

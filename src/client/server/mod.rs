@@ -70,17 +70,26 @@ struct ClientServerShared {
     store: Store,
     /// The number of open links.
     links: AtomicU64,
-    /// The number and the size of the pending requests of all links whose clients read.
-    pending: [AtomicUsize; 2],
-    /// When the last read was submitted that confirms the state for pings, in nanoseconds.
+    /// The number of the pending requests of all links, except links whose clients do not read.
+    pending_requests: AtomicUsize,
+    /// The size of the requests in `pending_requests`.
+    pending_bytes: AtomicUsize,
+    /// When a link has last asked a quorum to confirm the state of this member, in nanoseconds.
     confirming_since: AtomicU64,
 }
 
 impl ClientServer {
     pub(crate) fn new(backend: Arc<dyn Backend>, admin: Option<Box<dyn AdminAcceptor>>) -> Self {
         let store = Store::new(Arc::clone(&backend));
-        let (links, pending, confirming_since) = Default::default();
-        let shared = ClientServerShared { admin, backend, store, links, pending, confirming_since };
+        let shared = ClientServerShared {
+            admin,
+            backend,
+            store,
+            links: AtomicU64::new(0),
+            pending_requests: AtomicUsize::new(0),
+            pending_bytes: AtomicUsize::new(0),
+            confirming_since: AtomicU64::new(0),
+        };
         Self { shared: Arc::new(shared) }
     }
 
@@ -97,13 +106,11 @@ impl ClientServer {
             ));
         }
         let name = Bytes::copy_from_slice(name.as_bytes());
+        let owns_all_leases = access.owns_all_leases();
+        let restricted = self.shared.store.restricted(access.of_client(name.clone()));
         Link::new(MemberLink::new(ServedClient {
-            owns_all_leases: access.owns_all_leases(),
-            store: self
-                .shared
-                .store
-                .restricted(access.of_client(name.clone()))
-                .with_share(name.clone()),
+            owns_all_leases,
+            store: restricted.with_share(name.clone()),
             presence: Mutex::new(LinkPresence::new(&self.shared.store, name.clone())),
             name,
             server: Arc::clone(&self.shared),

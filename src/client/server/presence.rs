@@ -12,7 +12,7 @@ use crate::client::frame::LinkIdentity;
 use crate::requests::Request;
 use crate::state_machine::{Command, LeaseProcess};
 
-/// The grace in which a client can return is the election timeout divided by this.
+/// The grace period in which a client can reconnect is the election timeout divided by this.
 const GRACE_DIVISOR: u32 = 3;
 
 /// What one link has reported about its client.
@@ -23,6 +23,7 @@ pub(super) struct LinkPresence {
     identity: LinkIdentity,
     /// Whether the connection must be reported, for the first time or again.
     is_unreported: bool,
+    /// The response to the last report of the connection, until it has arrived.
     report: Option<PendingResponse>,
 }
 
@@ -42,7 +43,8 @@ impl LinkPresence {
         self.identity.process = Some(process);
     }
 
-    /// Reports the connection after a grant. The state has ignored any report from before it.
+    /// Reports the connection again after a grant, because the state machine ignores the reports
+    /// about a process that has no tied lease yet.
     pub(super) fn on_granted(&mut self) {
         self.is_unreported = true;
         self.report_connection();
@@ -66,7 +68,7 @@ impl LinkPresence {
         let Some(process) = self.process() else { return };
         let grace = self.store.limits().election_timeout / GRACE_DIVISOR;
         let grace = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX).max(1);
-        self.submit(&Command::ProcessGone { process, link: self.identity.number, grace });
+        let _ = self.submit(&Command::ProcessGone { process, link: self.identity.number, grace });
     }
 
     fn process(&self) -> Option<LeaseProcess> {

@@ -1,7 +1,8 @@
 //! The writes of clients. A member proposes each as its own, with the stamp of the client.
 //!
-//! The member's own stamp makes its repeats harmless, and the client's stamp those through other
-//! members (`state_machine/restriction.rs`).
+//! The member's own stamp makes it harmless that the member repeats a write. The client's stamp
+//! makes it harmless that the client repeats it through other members
+//! (`state_machine/restriction.rs`).
 
 use std::time::Duration;
 
@@ -31,16 +32,21 @@ impl ServedClient {
         if watermark > sequence {
             return Err(Error::invalid(format!("write {sequence} has the watermark {watermark}")));
         }
+
         // The state machine checks the owner of a lease, which this member may not know yet.
         let revoked = if let Command::Revoke { lease, .. } = command { Some(lease) } else { None };
         let owns_all_leases =
             self.owns_all_leases && (revoked.is_none() || self.store.scope().may_administer());
         let name = self.name.clone();
-        if let Some(lease) = revoked.filter(|it| owns_all_leases && !self.has_granted(*it)) {
+        if let Some(lease) = revoked
+            && owns_all_leases
+            && !self.has_granted(lease)
+        {
             log_administration(&self.store, &name, format!("revoke the lease {lease}"));
         }
         restriction.client =
             Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark });
+
         let mut max_keys = usize::MAX;
         match &mut command {
             Command::Txn(txn) => max_keys = limit_pages(txn),
@@ -50,15 +56,20 @@ impl ServedClient {
         }
         let payload = encode_relayed(&self.store, &command, restriction)?;
         let process = if let Command::Grant { process, .. } = command { process } else { None };
-        process.into_iter().for_each(|id| self.presence.lock().on_grant(id));
+        if let Some(id) = process {
+            self.presence.lock().on_grant(id);
+        }
+
         let limits = self.store.limits();
         let response = if is_physical && matches!(command, Command::Compact { .. }) {
             submit(&self.store, Request::Compact(payload), timeout).await?
         } else {
-            // The request outlives a link that ends. A client with a later deadline repeats it.
+            // Limit the timeout, because the request stays in the node even if the link ends. A
+            // client with a later deadline repeats the request.
             submit(&self.store, Request::Write(payload), timeout.min(limits.request_timeout))
                 .await?
         };
+
         let response = match response {
             CommandResponse::Repeated(recorded) => {
                 command.rebuild_response(*recorded).ok_or_else(|| {
@@ -74,6 +85,7 @@ impl ServedClient {
             }
             response => response,
         };
+
         if let CommandResponse::Rejected(Rejection::LeaseNotFound(lease)) = response
             && owns_all_leases != self.owns_all_leases
         {
@@ -86,14 +98,18 @@ impl ServedClient {
         Ok(response)
     }
 
+    /// Returns whether a client with this name has granted `lease`.
     fn has_granted(&self, lease: LeaseId) -> bool {
         let local = self.server.backend.local().expect("a node serves clients");
         local.clients_of(&[lease]).values().any(|name| *name == self.name)
     }
 
-    /// Fails if a client has not found a lease to revoke only because it lacks the right.
+    /// Explains a revocation that has not found its lease.
+    ///
+    /// Fails with a permission error if the lease exists, but the client may not revoke it.
     async fn explain_missing_lease(&self, lease: LeaseId) -> Result<()> {
-        let is_visible = self.store.time_to_live(lease).await.is_ok_and(|it| it.granted.is_some());
+        let lookup = self.store.time_to_live(lease).await;
+        let is_visible = lookup.is_ok_and(|found| found.granted.is_some());
         if !is_visible || self.has_granted(lease) {
             return Ok(());
         }

@@ -38,7 +38,10 @@ struct LinkTaskWaker {
 impl Wake for LinkTaskWaker {
     fn wake(self: Arc<Self>) {
         if !self.is_queued.swap(true, Ordering::SeqCst) {
-            self.ready.push(self.id).into_iter().for_each(Waker::wake);
+            let link_waker = self.ready.push(self.id);
+            if let Some(waker) = link_waker {
+                waker.wake();
+            }
         }
     }
 }
@@ -52,17 +55,21 @@ impl LinkTasks {
         future: impl Future<Output = MemberMessage> + Send + 'static,
     ) {
         self.cancel(id);
-        let is_queued = AtomicBool::new(true);
-        let ready = Arc::clone(&self.ready);
-        let waker = Arc::new(LinkTaskWaker { id, is_queued, ready });
+        let waker = Arc::new(LinkTaskWaker {
+            id,
+            is_queued: AtomicBool::new(true),
+            ready: Arc::clone(&self.ready),
+        });
         self.tasks.insert(id, LinkTask { future: Box::pin(future), waker, bytes });
         self.bytes += bytes;
-        // The link is running, so it needs no wake.
-        drop(self.ready.push(id));
+        // The link is being polled right now, so its waker is not needed.
+        let _ = self.ready.push(id);
     }
 
     pub(super) fn cancel(&mut self, id: u64) {
-        self.bytes -= self.tasks.remove(&id).map_or(0, |task| task.bytes);
+        if let Some(task) = self.tasks.remove(&id) {
+            self.bytes -= task.bytes;
+        }
     }
 
     /// Polls the next task that was woken, and returns its message if it is complete.
@@ -103,7 +110,7 @@ pub(super) struct ScanTurn {
 struct ScanGuard<'a>(&'a ScanTurn);
 
 impl ScanTurn {
-    /// Runs the steps that are left, if there are any.
+    /// Returns the result of a read. If the read has steps left, runs them in a turn.
     pub(super) async fn complete<R>(&self, steps: Steps<R>) -> Result<R> {
         match steps {
             Steps::Done(response) => Ok(response),
@@ -111,6 +118,7 @@ impl ScanTurn {
         }
     }
 
+    /// Waits until no other scan of the link runs, and then runs `scan`.
     pub(super) async fn run<R>(&self, scan: impl Future<Output = R>) -> R {
         let mut waker = WakerSlot::new(&self.waiting);
         let take = |context: &mut Context<'_>| {

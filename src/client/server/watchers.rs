@@ -29,7 +29,7 @@ struct LinkWatcher {
 }
 
 impl LinkWatchers {
-    /// Starts a watcher that is pulled. It replaces one with the same id.
+    /// Starts a watcher and requests its first page. It replaces a watcher with the same id.
     pub(super) fn start(
         &mut self,
         store: &Store,
@@ -50,12 +50,16 @@ impl LinkWatchers {
         if let Some(watcher) = self.watchers.get_mut(&id).filter(|watcher| !watcher.is_pulled) {
             watcher.is_pulled = true;
             // A notification may have been skipped while the watcher was not pulled.
-            self.ready.push(id).into_iter().for_each(std::task::Waker::wake);
+            if let Some(waker) = self.ready.push(id) {
+                waker.wake();
+            }
         }
     }
 
     pub(super) fn cancel(&mut self, id: u64) {
-        self.bytes -= self.watchers.remove(&id).map_or(0, |watcher| watcher.bytes);
+        if let Some(watcher) = self.watchers.remove(&id) {
+            self.bytes -= watcher.bytes;
+        }
     }
 
     /// Polls the next watcher that was notified, and returns its message if it has one.
@@ -89,6 +93,8 @@ impl LinkWatchers {
     }
 
     /// Returns whether no pulled watcher has an event up to `matched`, the result of a catch-up.
+    ///
+    /// Stops at the first watcher that is behind, and notifies it.
     pub(super) fn are_idle(&mut self, matched: Revision) -> bool {
         let mut pulled = self.watchers.values_mut().filter(|watcher| watcher.is_pulled);
         pulled.all(|watcher| watcher.cursor.idle_or_notify(matched) != WatchProgress::Behind)

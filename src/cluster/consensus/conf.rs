@@ -1,9 +1,9 @@
 //! Cluster configurations, changes to them, and the encoding of a change.
 //!
 //! The log entry of a change contains a `ConfChangeV2` in the encoding of the `raft` crate, because
-//! the crate decodes each change that the leader proposes. This module decodes those from the
-//! network and the disk. The parser of the crate therefore never reads such data, and all members
-//! treat a malformed change alike.
+//! the crate decodes each change that the leader proposes. This module decodes the changes that
+//! come from the network or the disk. The parser of the crate therefore never reads data from
+//! outside, and all members treat a malformed change alike.
 
 use bytes::Bytes;
 use raft::eraftpb::{self, ConfChangeSingle, ConfChangeType, ConfChangeV2};

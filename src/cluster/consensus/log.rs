@@ -49,11 +49,15 @@ const ENTRY_OVERHEAD_BYTES: u64 = 24;
 
 /// The log and the newest snapshot, as the `raft` crate reads them.
 pub(super) struct LogView {
-    /// The state at boot. The `raft` crate reads it only once, in `RawNode::new`.
-    boot: (HardState, ConfState),
-    /// The (index, term) before the first entry. The `raft` crate needs the term to compare logs.
-    base: (u64, u64),
-    /// The entries from `base.0 + 1` on. Their terms never decrease. Sums of indexes cannot
+    /// The hard state at boot. The `raft` crate reads it only once, in `RawNode::new`.
+    boot_hard_state: HardState,
+    /// The configuration at boot, which the `raft` crate also reads only once.
+    boot_conf: ConfState,
+    /// The index before the first entry.
+    base_index: u64,
+    /// The term at `base_index`. The `raft` crate needs it to compare logs.
+    base_term: u64,
+    /// The entries from `base_index + 1` on. Their terms never decrease. Sums of indexes cannot
     /// overflow, because all indexes from outside are checked against a limit (`check.rs`).
     entries: EntryBlocks,
     /// The newest durable snapshot, which can be offered to followers.
@@ -80,8 +84,10 @@ impl LogView {
         entries: Vec<Entry>,
     ) -> Self {
         Self {
-            base: (metadata.index.get(), metadata.term.get()),
-            boot: (hard_state, metadata.conf),
+            boot_hard_state: hard_state,
+            boot_conf: metadata.conf,
+            base_index: metadata.index.get(),
+            base_term: metadata.term.get(),
             entries: entries.into_iter().collect(),
             saved_snapshot: None,
             snapshot_request: Cell::new(SnapshotRequestState::NotNeeded),
@@ -89,18 +95,18 @@ impl LogView {
     }
 
     pub(super) fn first(&self) -> u64 {
-        self.base.0 + 1
+        self.base_index + 1
     }
 
     pub(super) fn last(&self) -> u64 {
-        self.entries.last().map_or(self.base.0, |entry| entry.index.get())
+        self.entries.last().map_or(self.base_index, |entry| entry.index.get())
     }
 
     /// Appends the entries of a `Ready`. They replace all entries from the first new index on.
     pub(super) fn append(&mut self, entries: &[Entry]) -> Result<(), Error> {
         let Some(first) = entries.first() else { return Ok(()) };
         let first = first.index.get();
-        if first <= self.base.0 || first > self.last() + 1 {
+        if first <= self.base_index || first > self.last() + 1 {
             return Err(Error::new(
                 ErrorKind::Halted,
                 format!(
@@ -115,13 +121,16 @@ impl LogView {
             "the entries from {first} on are not contiguous"
         );
         self.entries.truncate(first);
-        entries.iter().for_each(|entry| self.entries.push(entry));
+        for entry in entries {
+            self.entries.push(entry);
+        }
         Ok(())
     }
 
     /// Replaces the whole log by a snapshot. Returns the old entries, which may take long to free.
     pub(super) fn install(&mut self, metadata: &SnapshotMetadata) -> EntryBlocks {
-        self.base = (metadata.index.get(), metadata.term.get());
+        self.base_index = metadata.index.get();
+        self.base_term = metadata.term.get();
         std::mem::take(&mut self.entries)
     }
 
@@ -130,50 +139,66 @@ impl LogView {
     /// All of these entries must have been delivered as committed (R10).
     pub(super) fn compact(&mut self, upto: u64) -> EntryBlocks {
         let upto = upto.min(self.last());
-        if upto <= self.base.0 {
+        if upto <= self.base_index {
             return EntryBlocks::default();
         }
-        self.base = (upto, self.term_of(upto).expect("the log has no gaps"));
+        self.base_term = self.term_of(upto).expect("the log has no gaps");
+        self.base_index = upto;
         self.entries.take_before(upto + 1)
     }
 
-    /// Returns the last entry that can be freed in one step, which begins with the first one.
+    /// Returns the index up to which one step may free the oldest entries. It is at most `upto`.
     ///
-    /// A step frees as many entries as a block has, or `max_bytes`. Returns `None` if the entries
-    /// up to `upto` fill no block, and the whole log is not larger than `max_bytes`.
+    /// A step frees up to [`BLOCK_ENTRIES`] entries and up to `max_bytes`, but at least one entry.
+    /// Returns `None` if a step is not worthwhile yet: the entries up to `upto` fit into one block,
+    /// and the whole log is not larger than `max_bytes`.
     pub(super) fn first_part(&self, upto: u64, max_bytes: u64) -> Option<u64> {
-        let base = self.base.0;
-        let end = self.base.0 + BLOCK_ENTRIES;
+        let base = self.base_index;
+        let end = base + BLOCK_ENTRIES;
         if upto <= base || (upto <= end && self.entries.bytes <= max_bytes) {
             return None;
         }
+
         let mut bytes = 0_u64;
-        let part = self.entries.iter_from(base + 1).take_while(|entry| {
+        let mut count = 0_u64;
+        for entry in self.entries.iter_from(base + 1) {
             bytes += entry.log_bytes();
-            bytes <= max_bytes && entry.index.get() <= end.min(upto)
-        });
-        Some(base + part.count().max(1) as u64)
+            if bytes > max_bytes || entry.index.get() > end.min(upto) {
+                break;
+            }
+            count += 1;
+        }
+        Some(base + count.max(1))
     }
 
     /// Returns the last entry that is not among the newest `bytes`, or the base if there is none.
     pub(super) fn last_before_newest(&self, bytes: u64) -> u64 {
         let mut left = bytes;
-        let mut fits = |bytes: u64| left.checked_sub(bytes).map(|rest| left = rest).is_some();
-        let block = self.entries.blocks.iter().rfind(|block| !fits(block.bytes));
-        let entry = block.and_then(|block| block.entries.iter().rfind(|it| !fits(it.log_bytes())));
-        entry.map_or(self.base.0, |entry| entry.index.get())
+        for block in self.entries.blocks.iter().rev() {
+            if block.bytes <= left {
+                left -= block.bytes;
+                continue;
+            }
+            for entry in block.entries.iter().rev() {
+                if entry.log_bytes() > left {
+                    return entry.index.get();
+                }
+                left -= entry.log_bytes();
+            }
+        }
+        self.base_index
     }
 
     /// Returns the position before the first entry, and the entries.
     #[cfg(any(test, feature = "internals"))]
     pub(super) fn base_and_entries(&self) -> ((Index, Term), &EntryBlocks) {
-        ((Index::new(self.base.0), Term::new(self.base.1)), &self.entries)
+        ((Index::new(self.base_index), Term::new(self.base_term)), &self.entries)
     }
 
     /// Returns the term at `index`, or `None` if the index is not in the log.
     fn term_of(&self, index: u64) -> Option<u64> {
-        if index == self.base.0 {
-            return Some(self.base.1);
+        if index == self.base_index {
+            return Some(self.base_term);
         }
         self.entries.get(index).map(|entry| entry.term.get())
     }
@@ -205,20 +230,21 @@ impl LogView {
     /// Its configuration must include `to`: otherwise `to` ignores the snapshot, and the leader
     /// would send it again forever.
     fn is_usable(&self, metadata: &SnapshotMetadata, request_index: u64, to: NodeId) -> bool {
-        metadata.index.get() >= self.base.0.max(request_index).max(1) && metadata.conf.contains(to)
+        metadata.index.get() >= self.base_index.max(request_index).max(1)
+            && metadata.conf.contains(to)
     }
 }
 
 impl Storage for LogView {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let (hard_state, conf_state) = &self.boot;
+        let hard_state = &self.boot_hard_state;
         let hard_state = eraftpb::HardState {
             term: hard_state.term.get(),
             vote: hard_state.vote.get(),
             commit: hard_state.commit.get(),
             ..Default::default()
         };
-        Ok(RaftState { hard_state, conf_state: conf::to_raft(conf_state) })
+        Ok(RaftState { hard_state, conf_state: conf::to_raft(&self.boot_conf) })
     }
 
     /// Clones the entries. That is cheap, because their data is reference-counted.
@@ -253,7 +279,7 @@ impl Storage for LogView {
     fn term(&self, index: u64) -> raft::Result<u64> {
         match self.term_of(index) {
             Some(term) => Ok(term),
-            None if index < self.base.0 => Err(StorageError::Compacted.into()),
+            None if index < self.base_index => Err(StorageError::Compacted.into()),
             None => Err(StorageError::Unavailable.into()),
         }
     }
@@ -271,9 +297,8 @@ impl Storage for LogView {
     /// The `raft` crate calls this for every heartbeat response and proposal while a follower needs
     /// a snapshot, so it must be cheap.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<eraftpb::Snapshot> {
-        let metadata = self.saved_snapshot.as_ref();
-        if let Some(metadata) =
-            metadata.filter(|m| self.is_usable(m, request_index, NodeId::new(to)))
+        if let Some(metadata) = &self.saved_snapshot
+            && self.is_usable(metadata, request_index, NodeId::new(to))
         {
             return Ok(snapshot_to_raft(metadata));
         }
@@ -464,7 +489,9 @@ impl EntryBlocks {
 impl FromIterator<Entry> for EntryBlocks {
     fn from_iter<T: IntoIterator<Item = Entry>>(entries: T) -> Self {
         let mut blocks = Self::default();
-        entries.into_iter().for_each(|entry| blocks.push(&entry));
+        for entry in entries {
+            blocks.push(&entry);
+        }
         blocks
     }
 }

@@ -1,4 +1,4 @@
-//! What consensus offers to change the members.
+//! The methods of [`Consensus`] that change the members, or check what a member has in its log.
 
 use raft::StateRole;
 
@@ -41,8 +41,8 @@ impl Consensus {
         let raft = &self.raw_node.raft;
         let is_idle = raft.leader_id == raft::INVALID_ID && raft.state != StateRole::Candidate;
         if is_idle && self.candidacy().is_some() {
-            // After an error the election timeout applies.
-            drop(self.raw_node.campaign());
+            // After an error, this member campaigns when its election timeout expires.
+            let _ = self.raw_node.campaign();
         }
     }
 
@@ -56,13 +56,15 @@ impl Consensus {
         (Index::new(index), Term::new(raft.raft_log.term(index).unwrap_or(0)))
     }
 
-    /// Returns whether the log can contain a committed entry. If not, it ends before that entry.
+    /// Returns whether the log is recent enough to contain the committed entry (`index`, `term`).
+    ///
+    /// If not, the last entry of the log has a lower index or a lower term.
     pub fn reaches(&self, index: Index, term: Term) -> bool {
         let log = &self.raw_node.raft.raft_log;
         log.last_index() >= index.get() && log.last_term() >= term.get()
     }
 
-    /// Returns whether the directory contains a state of the cluster, or is installing one.
+    /// Returns whether this member has a state of the cluster, or is installing one.
     pub fn has_state(&self) -> bool {
         self.last_index().get() > 0
     }

@@ -164,7 +164,9 @@ pub enum ConsensusEffect {
 }
 
 impl ConsensusEffect {
-    /// Returns whether the effect only moves a write or a read along.
+    /// Returns whether the effect is a routine step of a write or a read.
+    ///
+    /// Such an effect sends a message, appends to the log, or confirms a read round.
     pub fn serves_requests(&self) -> bool {
         match self {
             Self::Send { .. } | Self::ReadReady { .. } => true,
@@ -258,18 +260,21 @@ impl Consensus {
         if !leads && !self.may_campaign() {
             return;
         }
+
         // Replace the random timeout of the `raft` crate, which reads it only in `tick`.
         let campaigns = self.campaigns.count_in_term(term, has_leader);
         let voters = raft.prs().conf().voters().ids();
         let timeout =
             election_timeout(self.id, voters.iter(), term, campaigns, self.election_ticks);
+
         let raft = &mut self.raw_node.raft;
         raft.set_randomized_election_timeout(timeout);
         if !leads && raft.election_elapsed + 1 >= timeout {
             if raft.promotable() {
                 self.campaigns.increment();
             } else if has_leader {
-                // The `raft` crate forgets a silent leader only in a campaign.
+                // The `raft` crate forgets a silent leader only when it campaigns. A learner never
+                // campaigns, so it must forget the leader here.
                 self.step_down();
             }
         }
@@ -283,32 +288,35 @@ impl Consensus {
             && self.raw_node.raft.state != StateRole::Leader
         {
             // After an error the next tick tries again.
-            drop(self.raw_node.campaign());
+            let _ = self.raw_node.campaign();
         }
     }
 
     /// Processes a message of another member. `from` is the sender that the transport identified.
     pub fn step(&mut self, from: NodeId, message: Message) -> Result<(), StepError> {
-        let mut m = message.0;
+        let Message(mut message) = message;
         // Messages from the network contain no member ids. Messages within a process have `to` and
         // `from`.
-        if m.to == 0 && m.from == 0 {
-            m.to = self.id;
-            m.from = from.get();
+        if message.to == 0 && message.from == 0 {
+            message.to = self.id;
+            message.from = from.get();
         }
-        if m.from != from.get() {
+        if message.from != from.get() {
             return Err(StepError::Invalid("the sender id is not that of the connected peer"));
         }
+
         let checks = MessageChecker {
             raft: &self.raw_node.raft,
             read_rounds: &self.read_rounds,
             is_vote_durable: self.is_vote_durable(),
             may_campaign: self.may_campaign(),
         };
-        checks.check(&m)?;
-        if !checks.is_outdated(&m) {
+        checks.check(&message)?;
+        if !checks.is_outdated(&message) {
             // The `raft` crate rejects local message kinds and responses from unknown members.
-            self.raw_node.step(m).map_err(|_| StepError::Invalid("rejected by the raft crate"))?;
+            self.raw_node
+                .step(message)
+                .map_err(|_| StepError::Invalid("rejected by the raft crate"))?;
         }
         Ok(())
     }
@@ -342,13 +350,13 @@ impl Consensus {
         if entries.is_empty() {
             return Ok(());
         }
-        let mut m = eraftpb::Message {
+        let mut message = eraftpb::Message {
             msg_type: MessageType::MsgPropose,
             from: self.id,
             ..Default::default()
         };
-        m.set_entries(entries.into());
-        self.raw_node.step(m).map_err(|_| ProposeError::Full)
+        message.set_entries(entries.into());
+        self.raw_node.step(message).map_err(|_| ProposeError::Full)
     }
 
     /// Starts a read round for all waiting reads: it confirms that this member is the leader.
@@ -362,12 +370,14 @@ impl Consensus {
         if raft.state != StateRole::Leader || !raft.promotable() || !raft.commit_to_current_term() {
             return None;
         }
+
         let reads_before = raft.pending_read_count() + raft.ready_read_count();
         let (round, context) = self.read_rounds.next_round(term);
         let entry = eraftpb::Entry { data: context, ..Default::default() };
-        let mut m = eraftpb::Message { msg_type: MessageType::MsgReadIndex, ..Default::default() };
-        m.set_entries(vec![entry].into());
-        self.raw_node.step(m).ok()?;
+        let mut message =
+            eraftpb::Message { msg_type: MessageType::MsgReadIndex, ..Default::default() };
+        message.set_entries(vec![entry].into());
+        self.raw_node.step(message).ok()?;
         let raft = &self.raw_node.raft;
         let reads = raft.pending_read_count() + raft.ready_read_count();
         (reads > reads_before).then_some(round)
@@ -436,12 +446,15 @@ impl Consensus {
         let mut upto = self.removable(upto.get());
         // A follower that is receiving a snapshot needs the entries after that snapshot.
         if raft.state == StateRole::Leader {
-            for (_, peer) in raft.prs().iter().filter(|(_, p)| p.state == ProgressState::Snapshot) {
-                upto = upto.min(peer.pending_snapshot);
+            for (_, peer) in raft.prs().iter() {
+                if peer.state == ProgressState::Snapshot {
+                    upto = upto.min(peer.pending_snapshot);
+                }
             }
         }
         let entries = self.raw_node.mut_store().compact(upto);
         self.discard_entries(entries);
+
         let unstable = &mut self.raw_node.raft.raft_log.unstable.entries;
         if unstable.is_empty() {
             // The `raft` crate never shrinks this buffer after a burst.
@@ -457,10 +470,12 @@ impl Consensus {
         upto.min(self.delivered).min(self.raw_node.raft.raft_log.applied)
     }
 
-    /// Removes log entries from memory that all members have: at most a block, or `part_bytes`.
+    /// Removes from memory the oldest log entries that all members have.
     ///
-    /// A leader knows what the others have, and a follower relies on `reported`. They can need
-    /// these entries again only if they lose their data, and then they receive a snapshot.
+    /// One call removes at most one block of entries, and about `part_bytes` of data. A leader
+    /// knows which entries the other members have, and a follower relies on the index that the
+    /// leader has `reported`. A member needs these entries again only if it loses its data, and
+    /// then it receives a snapshot.
     pub fn discard_replicated(&mut self, reported: Index, part_bytes: u64) {
         let raft = &self.raw_node.raft;
         let replicated = if raft.state == StateRole::Leader {
@@ -468,9 +483,10 @@ impl Consensus {
         } else {
             reported.get()
         };
-        if let Some(upto) = self.raw_node.store().first_part(self.removable(replicated), part_bytes)
-        {
-            // This takes less than a millisecond. A job for another thread would take longer.
+        let removable = self.removable(replicated);
+        if let Some(upto) = self.raw_node.store().first_part(removable, part_bytes) {
+            // Free the entries here, which takes less than a millisecond. Passing them to another
+            // thread would take longer.
             drop(self.raw_node.mut_store().compact(upto));
         }
     }

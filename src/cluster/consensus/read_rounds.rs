@@ -41,8 +41,8 @@ impl ReadRounds {
 
     /// Returns whether this member has created `context` in `term` since it started.
     pub(super) fn has_issued(&self, context: &[u8], term: u64) -> bool {
-        let issued = |(issued_in, round)| issued_in == term && (1..=self.last).contains(&round);
-        self.parse(context).is_some_and(issued)
+        let Some((issued_in, round)) = self.parse(context) else { return false };
+        issued_in == term && (1..=self.last).contains(&round)
     }
 
     fn context(&self, term: u64, round: u64) -> Bytes {

@@ -39,12 +39,14 @@ impl Consensus {
         while self.raw_node.has_ready() {
             self.process_ready()?;
         }
+
         let log = &self.raw_node.raft.raft_log;
         let first = log.store.first();
         let delivered = self.delivered;
         let committed = log.committed;
         assert!(first <= delivered + 1, "R10: the log starts at {first}, delivered {delivered}");
         assert!(delivered <= committed, "delivered {delivered}, but committed only {committed}");
+
         self.report_changes();
         out.append(&mut self.effects);
         Ok(())
@@ -60,9 +62,9 @@ impl Consensus {
         let number = ready.number();
         let hard_state = ready.hs().map_or(self.hard_state, hard_state_from_raft);
         assert_follows(self.hard_state, hard_state);
-        let term_and_vote = (hard_state.term, hard_state.vote);
-        self.durability
-            .add_ready(number, term_and_vote != (self.hard_state.term, self.hard_state.vote));
+        let vote_changed =
+            hard_state.term != self.hard_state.term || hard_state.vote != self.hard_state.vote;
+        self.durability.add_ready(number, vote_changed);
         self.hard_state = hard_state;
 
         for state in ready.take_read_states() {
@@ -73,11 +75,13 @@ impl Consensus {
                 });
             }
         }
+
         let mut messages = ready.take_messages();
         messages.append(&mut ready.take_persisted_messages());
         for message in messages {
             self.send_or_hold(number, message);
         }
+
         let committed = ready.take_committed_entries();
         self.write_ready(ready)?;
         self.deliver_committed(committed)
@@ -92,6 +96,7 @@ impl Consensus {
         let install_snapshot =
             (!ready.snapshot().is_empty()).then(|| log::snapshot_from_raft(ready.snapshot()));
         let entries: Vec<Entry> = ready.take_entries().into_iter().map(log::from_raft).collect();
+
         if let Some(metadata) = &install_snapshot {
             // The old entries are no longer needed in memory: their writes are already in the log
             // queue, and the committed ones are in earlier effects.
@@ -101,6 +106,7 @@ impl Consensus {
         }
         self.raw_node.mut_store().append(&entries)?;
         self.raw_node.advance_append_async(ready);
+
         if must_write {
             let hard_state =
                 (self.hard_state != self.written_hard_state).then_some(self.hard_state);
@@ -214,10 +220,14 @@ impl Consensus {
                 ));
             }
             self.delivered = entry.index;
-            let conf = (entry.entry_type != EntryType::EntryNormal)
-                .then(|| self.apply_conf_change(entry.data.clone()));
+            let conf = if entry.entry_type == EntryType::EntryNormal {
+                None
+            } else {
+                Some(self.apply_conf_change(entry.data.clone()))
+            };
             committed.push((log::from_raft(entry), conf));
         }
+
         // R8: call this after the configuration changes are applied. It need not wait for the state
         // machine: the `raft` crate uses this index only for configuration changes.
         self.raw_node.advance_apply_to(self.delivered);
@@ -268,7 +278,7 @@ impl Consensus {
     }
 }
 
-/// Asserts that a member takes back no term, no vote and no commit.
+/// Asserts that the term and the commit index never decrease, and that a vote stays for its term.
 fn assert_follows(old: HardState, new: HardState) {
     let keeps_vote = new.term > old.term || old.vote == NodeId::default() || new.vote == old.vote;
     assert!(
@@ -277,11 +287,11 @@ fn assert_follows(old: HardState, new: HardState) {
     );
 }
 
-fn hard_state_from_raft(hs: &eraftpb::HardState) -> HardState {
+fn hard_state_from_raft(state: &eraftpb::HardState) -> HardState {
     HardState {
-        term: Term::new(hs.term),
-        vote: NodeId::new(hs.vote),
-        commit: Index::new(hs.commit),
+        term: Term::new(state.term),
+        vote: NodeId::new(state.vote),
+        commit: Index::new(state.commit),
     }
 }
 
@@ -341,7 +351,8 @@ impl DurabilityTracker {
     pub(super) fn handle_sync(&mut self, number: u64) -> Option<SyncProgress> {
         let mut install = None;
         while self.pending_writes.front().is_some_and(|write| write.number <= number) {
-            install = self.pending_writes.pop_front().and_then(|write| write.install).or(install);
+            let write = self.pending_writes.pop_front().expect("a write is pending");
+            install = write.install.or(install);
         }
         let upto = self.pending_writes.front().map_or(self.newest, |next| next.number - 1);
         let has_progress = upto > self.durable;
@@ -352,7 +363,7 @@ impl DurabilityTracker {
     /// Removes and returns the messages that can be sent now, oldest first.
     pub(super) fn take_released(&mut self) -> Vec<eraftpb::Message> {
         let mut released = Vec::new();
-        while let Some(first) = self.held.first_entry().filter(|it| *it.key() <= self.durable) {
+        while let Some(first) = self.held.first_entry().filter(|held| *held.key() <= self.durable) {
             released.append(&mut first.remove());
         }
         self.held_count =

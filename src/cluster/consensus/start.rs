@@ -22,6 +22,7 @@ pub(super) fn check_start(start: &ConsensusInit) -> Result<(), Error> {
             start.election_ticks
         )));
     }
+
     let is_new_member = metadata.conf == ConfState::default();
     if is_new_member {
         // R12: a new member that replays a log would become the only voter and elect itself.
@@ -44,21 +45,23 @@ pub(super) fn check_start(start: &ConsensusInit) -> Result<(), Error> {
             start.applied, metadata.index
         )));
     }
-    let mut previous = (metadata.index, metadata.term);
+
+    let mut last_index = metadata.index;
+    let mut last_term = metadata.term;
     for entry in &start.entries {
-        if previous.0.get().checked_add(1) != Some(entry.index.get()) || entry.term < previous.1 {
+        if last_index.get().checked_add(1) != Some(entry.index.get()) || entry.term < last_term {
             return Err(Error::corrupt(format!(
-                "entry {} of term {} does not follow entry {} of term {}",
-                entry.index, entry.term, previous.0, previous.1
+                "entry {} of term {} does not follow entry {last_index} of term {last_term}",
+                entry.index, entry.term
             )));
         }
-        previous = (entry.index, entry.term);
+        last_index = entry.index;
+        last_term = entry.term;
     }
-    if hard_state.term < previous.1 || previous.0.get().max(hard_state.term.get()) >= COUNTER_LIMIT
-    {
+    if hard_state.term < last_term || last_index.get().max(hard_state.term.get()) >= COUNTER_LIMIT {
         return Err(Error::corrupt(format!(
-            "the log ends at index {} of term {}, but the recorded term is {}",
-            previous.0, previous.1, hard_state.term
+            "the log ends at index {last_index} of term {last_term}, but the recorded term is {}",
+            hard_state.term
         )));
     }
     Ok(())

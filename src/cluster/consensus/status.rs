@@ -82,7 +82,7 @@ impl Consensus {
         self.hard_state
     }
 
-    /// Returns whether the log has an entry, but has not synced it yet.
+    /// Returns whether the log contains the entry at `index`, but has not synced it yet.
     pub fn is_syncing(&self, index: Index) -> bool {
         let log = &self.raw_node.raft.raft_log;
         log.persisted < index.get() && index.get() <= log.last_index()

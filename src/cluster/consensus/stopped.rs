@@ -12,11 +12,15 @@ use crate::base::ids::{Index, NodeId, Term};
 pub fn conf_after(id: NodeId, conf: &ConfState, data: Bytes) -> ConfState {
     let metadata =
         SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf: conf.clone() };
-    Consensus::new(init(id, metadata, Vec::new()))
-        .map_or_else(|_| conf.clone(), |mut consensus| consensus.apply_conf_change(data))
+    match Consensus::new(init(id, metadata, Vec::new())) {
+        Ok(mut consensus) => consensus.apply_conf_change(data),
+        Err(_) => conf.clone(),
+    }
 }
 
-/// Returns the last of `entries`, which follow `committed`, that the member `id` alone commits.
+/// Returns the last index that the log of the member `id` proves to be committed.
+///
+/// `entries` follow `committed`. They count only as far as the member is the only voter.
 pub fn own_commit(id: NodeId, committed: SnapshotMetadata, entries: Vec<Entry>) -> Index {
     proven_commit(&init(id, committed, entries))
 }
@@ -34,7 +38,7 @@ pub fn conf_steps(data: Bytes) -> Option<Vec<ConfStep>> {
     Some(conf::decode_change(data).ok()?.changes.iter().map(convert).collect())
 }
 
-/// Returns a start state. Its settings only need to be valid, because it never runs.
+/// Returns a start state with arbitrary valid settings: its [`Consensus`] never ticks or sends.
 fn init(id: NodeId, metadata: SnapshotMetadata, entries: Vec<Entry>) -> ConsensusInit {
     ConsensusInit {
         id,

@@ -32,17 +32,20 @@ macro_rules! message_kinds {
     ($($code:literal $kind:ident: $($field:ident)*;)*) => {
         const KINDS: &[(u8, MessageType)] = &[$(($code, MessageType::$kind)),*];
 
-        fn put_fields(m: &eraftpb::Message, out: &mut impl ByteWriter) {
-            match m.msg_type {
-                $(MessageType::$kind => { $(m.$field.encode_to(out);)* })*
+        fn put_fields(message: &eraftpb::Message, out: &mut impl ByteWriter) {
+            match message.msg_type {
+                $(MessageType::$kind => { $(message.$field.encode_to(out);)* })*
                 _ => {}
             }
         }
 
-        fn read_fields(m: &mut eraftpb::Message, reader: &mut ByteReader) -> Result<(), Malformed> {
-            match m.msg_type {
+        fn read_fields(
+            message: &mut eraftpb::Message,
+            reader: &mut ByteReader,
+        ) -> Result<(), Malformed> {
+            match message.msg_type {
                 $(MessageType::$kind => {
-                    $(m.$field = Encode::decode_from(reader, stringify!($field))?;)*
+                    $(message.$field = Encode::decode_from(reader, stringify!($field))?;)*
                 })*
                 _ => {}
             }
@@ -142,7 +145,7 @@ impl Message {
         self.0.take_entries();
     }
 
-    /// Returns whether messages with this first byte are rare in normal operation.
+    /// Returns whether a message with this first byte belongs to an election, and so is rare.
     #[cfg(any(test, feature = "internals"))]
     pub fn is_rare_kind(first: u8) -> bool {
         KINDS.iter().skip(4).any(|(code, _)| *code == first)
@@ -173,14 +176,16 @@ impl Message {
 
     /// Appends the encoded message. Writes nothing for a kind that is never sent in this form.
     pub fn encode(&self, out: &mut BytesMut) {
-        let m = &self.0;
-        let Some((code, _)) = KINDS.iter().find(|(_, kind)| *kind == m.msg_type) else { return };
+        let message = &self.0;
+        let Some((code, _)) = KINDS.iter().find(|(_, kind)| *kind == message.msg_type) else {
+            return;
+        };
         out.put_u8(*code);
         let out = &mut FixedWidthWriter(out);
-        m.term.encode_to(out);
-        put_fields(m, out);
+        message.term.encode_to(out);
+        put_fields(message, out);
         if self.is_append() {
-            encode_items(m.entries.iter(), out);
+            encode_items(message.entries.iter(), out);
         }
     }
 
@@ -191,20 +196,20 @@ impl Message {
         let kind = KINDS.iter().find(|(known, _)| *known == code);
         let (_, msg_type) = kind.ok_or(Malformed { what: "message kind" })?;
         let term = reader.u64("term")?;
-        let mut m = eraftpb::Message { msg_type: *msg_type, term, ..Default::default() };
-        read_fields(&mut m, &mut reader)?;
-        if m.msg_type == MessageType::MsgAppend {
+        let mut message = eraftpb::Message { msg_type: *msg_type, term, ..Default::default() };
+        read_fields(&mut message, &mut reader)?;
+        if message.msg_type == MessageType::MsgAppend {
             let mut entries = Vec::<eraftpb::Entry>::decode_from(&mut reader, "entries")?;
-            let mut previous = m.index;
+            let mut previous = message.index;
             for entry in &mut entries {
                 // `check.rs` rejects an index that is this high.
                 previous = previous.saturating_add(1);
                 entry.index = previous;
             }
-            m.set_entries(entries.into());
+            message.set_entries(entries.into());
         }
         reader.expect_end("message")?;
-        Ok(Self(m))
+        Ok(Self(message))
     }
 }
 
@@ -212,43 +217,44 @@ impl Message {
 #[cfg(any(test, feature = "internals"))]
 impl std::fmt::Display for Message {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let m = &self.0;
-        let round =
-            read_round_number(&m.context).map_or_else(String::new, |n| format!(", read round {n}"));
-        match m.msg_type {
+        let message = &self.0;
+        let round = read_round_number(&message.context)
+            .map_or_else(String::new, |number| format!(", read round {number}"));
+        match message.msg_type {
             MessageType::MsgAppend => {
-                write!(f, "append after {}/{}", m.index, m.log_term)?;
-                if let (Some(first), Some(last)) = (m.entries.first(), m.entries.last()) {
+                write!(f, "append after {}/{}", message.index, message.log_term)?;
+                if let (Some(first), Some(last)) = (message.entries.first(), message.entries.last())
+                {
                     write!(f, ": {}..={}", first.index, last.index)?;
                 }
-                write!(f, ", commit {}", m.commit)
+                write!(f, ", commit {}", message.commit)
             }
-            MessageType::MsgAppendResponse if m.reject => {
-                write!(f, "append rejected at {}, hint {}", m.index, m.reject_hint)
+            MessageType::MsgAppendResponse if message.reject => {
+                write!(f, "append rejected at {}, hint {}", message.index, message.reject_hint)
             }
             // A response without an index only tells an old leader about the higher term.
-            MessageType::MsgAppendResponse if m.index == 0 => f.write_str("higher term"),
-            MessageType::MsgAppendResponse => write!(f, "durable up to {}", m.index),
+            MessageType::MsgAppendResponse if message.index == 0 => f.write_str("higher term"),
+            MessageType::MsgAppendResponse => write!(f, "durable up to {}", message.index),
             MessageType::MsgRequestPreVote => {
-                write!(f, "pre-vote request, log ends at {}/{}", m.index, m.log_term)
+                write!(f, "pre-vote request, log ends at {}/{}", message.index, message.log_term)
             }
             MessageType::MsgRequestVote => {
-                write!(f, "vote request, log ends at {}/{}", m.index, m.log_term)
+                write!(f, "vote request, log ends at {}/{}", message.index, message.log_term)
             }
             MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse => {
-                f.write_str(if m.reject { "vote rejected" } else { "vote granted" })
+                f.write_str(if message.reject { "vote rejected" } else { "vote granted" })
             }
-            MessageType::MsgHeartbeat => write!(f, "heartbeat, commit {}{round}", m.commit),
+            MessageType::MsgHeartbeat => write!(f, "heartbeat, commit {}{round}", message.commit),
             MessageType::MsgHeartbeatResponse => write!(f, "heartbeat response{round}"),
             MessageType::MsgTimeoutNow => f.write_str("campaign request"),
             other => write!(f, "{other:?}"),
         }?;
-        write!(f, " (term {})", m.term)
+        write!(f, " (term {})", message.term)
     }
 }
 
-#[cfg(any(test, feature = "internals"))]
 /// Returns the number of the read round in a context: its last 8 bytes (`read_rounds.rs`).
+#[cfg(any(test, feature = "internals"))]
 fn read_round_number(context: &[u8]) -> Option<u64> {
     let number = context.get(CONTEXT_BYTES - 8..CONTEXT_BYTES)?;
     Some(u64::from_le_bytes(number.try_into().ok()?))

@@ -78,7 +78,7 @@ fn progress_report() -> ProgressReport {
     decoded(std::iter::once(7).chain(members).chain([25]).collect())
 }
 
-/// Returns a hello with each verdict. Each flag is set in another one.
+/// Returns one hello for each verdict. Each flag is set in a different hello.
 fn hellos() -> Vec<EnvelopeBody> {
     let member = ViewMember {
         id: NodeId::new(7),
@@ -111,14 +111,14 @@ fn hellos() -> Vec<EnvelopeBody> {
     verdicts.into_iter().enumerate().map(hello).map(Box::new).map(EnvelopeBody::Hello).collect()
 }
 
-/// The tests of consensus have the fixture of its messages.
+/// Raft messages are left out here. Their fixture is in the tests of `consensus/`.
 #[test]
 fn envelopes_of_all_kinds_match_their_fixture() {
     let bodies = bodies();
     for kind in (0..=u8::MAX).filter(|kind| *kind != KIND_RAFT) {
         let error = EnvelopeBody::decode(kind, Bytes::new()).err();
         let is_unknown = error == Some(Malformed { what: "envelope kind" });
-        assert!(is_unknown || bodies.iter().any(|it| it.kind() == kind), "no sample of {kind}");
+        assert!(is_unknown || bodies.iter().any(|body| body.kind() == kind), "no sample of {kind}");
     }
     assert_fixture("envelopes", bodies.iter().map(sealed));
     // The report is decoded from bytes, so only its text shows which field has which value.
@@ -132,8 +132,9 @@ fn envelopes_of_all_kinds_match_their_fixture() {
         "NotNeeded",
         "NeverVotes",
     ];
-    let fields = |it| format!("lag: Some(22), silence: Some(23), promotion_delay: Some({it})");
-    assert!(reasons.map(|it| report.find(&fields(it)).unwrap()).is_sorted(), "{report}");
+    let fields =
+        |reason| format!("lag: Some(22), silence: Some(23), promotion_delay: Some({reason})");
+    assert!(reasons.map(|reason| report.find(&fields(reason)).unwrap()).is_sorted(), "{report}");
 }
 
 #[test]

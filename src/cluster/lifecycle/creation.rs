@@ -1,9 +1,9 @@
 //! A node continues as a new member, with a new data directory: as a founder, or after a leader has
 //! accepted it.
 //!
-//! Nothing is written before. So a node that finds no cluster leaves its directory as it is, and
-//! old files are set aside only after a committed entry has given the node a new id. The handles of
-//! the application stay valid, and requests that were never sent continue.
+//! The node writes nothing before that. So a node that finds no cluster leaves its directory as it
+//! is, and old files are set aside only after a committed entry has given the node a new id. The
+//! handles of the application stay valid, and requests that were never sent continue.
 //!
 //! No result of the former member's I/O reaches the new one. The creation starts after the last log
 //! write is durable, and the snapshot thread reports all earlier jobs before the creation.
@@ -28,7 +28,7 @@ use crate::state_machine::Genesis;
 pub(super) struct NewMember {
     plan: MemberPlan,
     view: ClusterView,
-    /// The call of `found`.
+    /// The call of `found` that waits for this member, if any.
     request_id: Option<RequestId>,
 }
 
@@ -36,12 +36,12 @@ impl NewMember {
     pub(super) fn founder(cx: &Context, search: &Search, request: Option<FoundRequest>) -> Self {
         let plan =
             MemberPlan::founder(&cx.settings, cx.own_address(), search.seed, search.generation);
-        let (request_id, backup) = request.map(|it| (it.request_id, it.backup)).unzip();
-        let plan = MemberPlan { backup: backup.flatten(), ..plan };
+        let request_id = request.as_ref().map(|request| request.request_id);
+        let plan = MemberPlan { backup: request.and_then(|request| request.backup), ..plan };
         Self { plan, view: ClusterView::default(), request_id }
     }
 
-    /// Returns the member that a view of `cluster` has bound to the next directory, if any.
+    /// Returns the new member if `view` lists the incarnation of this node's next directory.
     pub(super) fn joiner(
         cx: &Context,
         search: &Search,
@@ -49,7 +49,8 @@ impl NewMember {
         view: ClusterView,
     ) -> Option<Self> {
         let next = search.next_identity();
-        let own = view.members.iter().find(|it| it.incarnation == Some(next.incarnation))?;
+        let own =
+            view.members.iter().find(|member| member.incarnation == Some(next.incarnation))?;
         let format = cx.settings.formats.oldest();
         let plan = MemberPlan {
             identity: MemberIdentity { node: own.id, ..next },
@@ -66,7 +67,7 @@ impl NewMember {
 pub(super) struct Creation {
     member: NewMember,
     directory: UnusedDirectory,
-    /// When to ask the disk. `None` while an attempt runs.
+    /// When the next attempt to create the directory starts. `None` while an attempt runs.
     due_at: Option<Instant>,
     /// Why the last attempt has failed.
     pub failure: Option<String>,
@@ -78,11 +79,12 @@ impl Creation {
     }
 
     /// Lets the disk create the directory, once the old log has no pending write.
-    pub(super) fn advance(&mut self, node: &mut ServingState) {
-        if node.unsynced.is_none() && self.due_at.take_if(|at| *at <= node.cx.now).is_some() {
+    pub(super) fn advance(&mut self, serving: &mut ServingState) {
+        if serving.unsynced.is_none() && self.due_at.is_some_and(|at| at <= serving.cx.now) {
+            self.due_at = None;
             let old_files = self.directory.old_files;
             let plan = MemberPlan { old_files, ..self.member.plan.clone() };
-            node.cx.push(Output::CreateMember(Box::new(plan)));
+            serving.cx.push(Output::CreateMember(Box::new(plan)));
         }
     }
 
@@ -101,38 +103,42 @@ impl Creation {
     /// Gives the node its new identity, and builds the replica.
     pub(super) fn finish(
         self,
-        node: &mut ServingState,
+        serving: &mut ServingState,
         healing: &mut Healing,
         seed: SecretSeed,
         CreatedMember { machine, snapshot }: CreatedMember,
     ) -> Result<Stage> {
         let MemberPlan { identity, ref genesis, .. } = self.member.plan;
         let incarnation = identity.incarnation;
-        let mut address = node.cx.peers.address;
+        let mut address = serving.cx.peers.address;
         // Until the snapshot arrives, readers keep the old state of the same cluster.
         if genesis.cluster != address.cluster {
-            node.change_cluster(machine)?;
+            serving.change_cluster(machine)?;
             address.cluster = genesis.cluster;
             address.format = genesis.format;
         }
         let address = EnvelopeAddress { node: identity.node, incarnation, ..address };
         let peers = Peers::of_new_member(address, self.member.view.clone());
-        node.cx = node.cx.for_new_member(identity, peers);
+        serving.cx = serving.cx.for_new_member(identity, peers);
+
         let metadata = snapshot.as_ref().map(|file| file.metadata.clone()).unwrap_or_default();
         let hard_state = HardState::after(&metadata);
         let log = StoredLog { hard_state, metadata, snapshot, ..StoredLog::default() };
-        let mut replica = Replica::new(node, log, seed)?;
-        for (owner, response) in node.writes.restamp(&node.cx) {
-            node.complete_write(owner, response, node.cx.now);
+        let mut replica = Replica::new(serving, log, seed)?;
+        for (owner, response) in serving.writes.restamp(&serving.cx) {
+            serving.complete_write(owner, response, serving.cx.now);
         }
-        // This boot has created the directory, so it is no copy.
+
+        // This boot has created the directory, so the directory cannot be an old copy.
         replica.admission.admit(&mut replica.consensus);
-        self.report(&node.cx, healing);
-        self.member.request_id.into_iter().for_each(|it| node.cx.respond(it, Response::Done));
+        self.report(&serving.cx, healing);
+        if let Some(request_id) = self.member.request_id {
+            serving.cx.respond(request_id, Response::Done);
+        }
         Ok(Stage::Member(replica))
     }
 
-    /// Logs the new member, and counts it as a healing if it takes the place of its predecessor.
+    /// Logs the new member, and counts a healing if this node has had another member before.
     fn report(&self, cx: &Context, healing: &mut Healing) {
         let NewMember { plan, view, .. } = &self.member;
         let UnusedDirectory { cause, old_files } = &self.directory;

@@ -12,7 +12,7 @@ use super::view::LifecycleView;
 use crate::base::time::Instant;
 use crate::cluster::members::{Contact, FoundRequest, NodeReport};
 use crate::cluster::replication::Context;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind};
 
 /// How many election timeouts a call of `found` waits for the answers of silent seeds.
 const ANSWER_TIMEOUTS: u32 = 2;
@@ -30,29 +30,41 @@ impl PendingFounding {
     }
 }
 
-/// Returns whether this node founds a cluster now, or why its call fails. `None` if it waits.
-pub(super) fn decide(node: &LifecycleView<'_>) -> Option<Result<()>> {
-    let Some(pending) = &node.search.founding else {
-        let is_due = node.cx.settings.found_if_all_empty && is_first_of_empty_nodes(node);
-        return is_due.then_some(Ok(()));
+/// What a node does about founding a cluster.
+pub(super) enum FoundingDecision {
+    /// No founding is due, or the call of `found` still waits for the seeds.
+    Wait,
+    Found,
+    /// The call of `found` fails with this error.
+    Refuse(Error),
+}
+
+/// Decides whether this node founds a cluster now.
+pub(super) fn decide(view: &LifecycleView<'_>) -> FoundingDecision {
+    let Some(pending) = &view.search.founding else {
+        let is_due = view.cx.settings.found_if_all_empty && is_first_of_empty_nodes(view);
+        return if is_due { FoundingDecision::Found } else { FoundingDecision::Wait };
     };
-    // A report without a cluster can be from an earlier call that has failed, so wait for the
-    // answer that replaces it.
-    let is_decided = !node.is_empty()
-        || node.search.all_reports().any(|(_, it)| it.knows_cluster())
-        || node.cx.now >= pending.until
-        || node.silent_seeds().is_empty();
-    is_decided.then(|| existing_data(node).map_or(Ok(()), Err))
+    // A report decides the call at once only if it names a cluster. A report of data without a
+    // cluster can be from an earlier call that has failed, and the next answer replaces it.
+    let is_decided = !view.is_empty()
+        || view.search.all_reports().any(|(_, report)| report.knows_cluster())
+        || view.cx.now >= pending.until
+        || view.silent_seeds().is_empty();
+    if !is_decided {
+        return FoundingDecision::Wait;
+    }
+    existing_data(view).map_or(FoundingDecision::Found, FoundingDecision::Refuse)
 }
 
 /// Returns the error of `found` if this node or another one has data.
-fn existing_data(node: &LifecycleView<'_>) -> Option<Error> {
-    let (holder, cluster) = if node.is_empty() {
+fn existing_data(view: &LifecycleView<'_>) -> Option<Error> {
+    let (holder, cluster) = if view.is_empty() {
         let (Contact { name, address }, report) =
-            node.search.all_reports().find(|(_, report)| !report.is_empty)?;
+            view.search.all_reports().find(|(_, report)| !report.is_empty)?;
         (format!("{name:?} at {address:?}"), report.cluster)
     } else {
-        ("this node".to_owned(), node.cx.peers.address.cluster)
+        ("this node".to_owned(), view.cx.peers.address.cluster)
     };
     let data = match cluster.get() {
         0 => "is creating its directory, or cannot read it".to_owned(),
@@ -67,21 +79,22 @@ fn existing_data(node: &LifecycleView<'_>) -> Option<Error> {
 
 /// Returns whether enough nodes are empty, none has data, and this one has the lowest name.
 ///
-/// A seed records each probe that it answers. So of two nodes of which one is a seed of the
-/// other, at most one finds that it is the first.
-fn is_first_of_empty_nodes(node: &LifecycleView<'_>) -> bool {
-    let own = (node.cx.settings.name.as_str(), node.cx.own_address());
+/// A seed records each probe that it answers. So if one node is a seed of another node, the two
+/// know each other, and at most one of them concludes that it has the lowest name.
+fn is_first_of_empty_nodes(view: &LifecycleView<'_>) -> bool {
+    let own = (view.cx.settings.name.as_str(), view.cx.own_address());
     let is_empty_and_later = |(contact, report): (&Contact, &NodeReport)| {
         let is_later = (contact.name.as_str(), contact.address.as_str()) >= own;
         report.is_empty && (is_later || report.never_votes)
     };
-    // A member that waits for its first snapshot knows a cluster, which may still have data.
-    let can_ask = node.cx.settings.seeds.iter().any(|seed| seed != own.1);
-    node.is_empty()
-        && node.may_search()
-        && node.cx.settings.may_vote
-        && (can_ask || !node.stage.is_member())
-        && node.search.all_reports().all(is_empty_and_later)
-        && node.silent_seeds().is_empty()
-        && node.known_replicas().len() >= node.cx.settings.voters
+    // A member that waits for its first snapshot knows a cluster, which may still have data. Such a
+    // member founds a new cluster only if it has a seed to ask.
+    let can_ask = view.cx.settings.seeds.iter().any(|seed| seed != own.1);
+    view.is_empty()
+        && view.may_search()
+        && view.cx.settings.may_vote
+        && (can_ask || !view.stage.is_member())
+        && view.search.all_reports().all(is_empty_and_later)
+        && view.silent_seeds().is_empty()
+        && view.known_replicas().len() >= view.cx.settings.voters
 }

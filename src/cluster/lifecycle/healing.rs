@@ -21,7 +21,7 @@ const HEALING_PAUSE: Duration = Duration::from_secs(3_600);
 /// What a node has found in its data directory.
 #[derive(Debug, Default)]
 pub struct DirectoryState {
-    /// Why the node must search. `None` if it can use its data.
+    /// Why the node must search. `None` if the node can use its data.
     pub cause: Option<SearchCause>,
     /// Whether the node has healed from a fault, and has not run for an hour since then.
     pub has_healed: bool,
@@ -90,7 +90,7 @@ impl UnusedDirectory {
 /// The healings of this node. See the module documentation.
 #[derive(Debug, Default)]
 pub(super) struct Healing {
-    /// Since when the node has run after it has healed from a fault.
+    /// When the node has healed from a fault, or has started with the mark of such a healing.
     pub healed_at: Option<Instant>,
     /// How often the node has healed in this boot.
     pub count: u64,
@@ -104,20 +104,21 @@ impl Healing {
     /// The disk records an old copy and a wrong state, because a restart must not hide them.
     pub(super) fn on_replica_ended(
         &mut self,
-        node: &mut ServingState,
+        serving: &mut ServingState,
         end: ReplicaEnd,
     ) -> Result<SearchCause, Error> {
-        let id = node.cx.identity.node;
+        let id = serving.cx.identity.node;
         let (cause, mark) = match end {
             ReplicaEnd::Unsupported(error) => return Err(error),
             ReplicaEnd::Damaged(reason) => return Ok(SearchCause::Damaged(reason)),
             ReplicaEnd::Diverged => (SearchCause::Diverged, Output::MarkDiverged(id)),
             ReplicaEnd::Outdated => (SearchCause::Outdated, Output::MarkOutdated(id)),
-            // The only voter cannot be removed, so this is a copy, and may have accepted writes.
-            ReplicaEnd::Removed { may_return: true } if is_only_voter(node) => {
+            // The only voter cannot be removed. So this directory is an old copy, in which the
+            // member may have accepted writes.
+            ReplicaEnd::Removed { may_return: true } if is_only_voter(serving) => {
                 (SearchCause::Outdated, Output::MarkOutdated(id))
             }
-            ReplicaEnd::Removed { may_return: true } if !node.cx.is_closing => {
+            ReplicaEnd::Removed { may_return: true } if !serving.cx.is_closing => {
                 return Ok(SearchCause::Removed);
             }
             ReplicaEnd::Removed { .. } => {
@@ -126,21 +127,21 @@ impl Healing {
                 return Err(Error::new(ErrorKind::Removed, text));
             }
         };
-        // The recorded address may be that of a copy, so the node claims its own again.
-        node.cx.is_announced = false;
+        // The recorded address may belong to a copy, so the node claims its own address again.
+        serving.cx.is_announced = false;
         self.is_marking = true;
-        node.cx.push(mark);
+        serving.cx.push(mark);
         Ok(cause)
     }
 
     /// Returns the stage of a node that cannot use its directory. It halts if a person must decide.
-    pub(super) fn next_stage(&self, node: &ServingState, directory: UnusedDirectory) -> Stage {
+    pub(super) fn next_stage(&self, serving: &ServingState, directory: UnusedDirectory) -> Stage {
         let cause = &directory.cause;
         if *cause == SearchCause::Diverged {
-            node.watch_hub.set_diverged(true);
+            serving.watch_hub.set_diverged(true);
         }
         let objection = match self.healed_at {
-            _ if is_only_voter(node) => Some(
+            _ if is_only_voter(serving) => Some(
                 "as the only voter, it may have accepted writes that no other member has: move the \
                  directory away, and keep it",
             ),
@@ -156,7 +157,7 @@ impl Healing {
         }
         if *cause != SearchCause::Empty {
             let reason = cause.to_string();
-            node.cx.report(move |cluster, member| {
+            serving.cx.report(move |cluster, member| {
                 tracing::warn!(%cluster, member, reason, "this node cannot use its data: healing");
             });
         }
@@ -165,12 +166,13 @@ impl Healing {
 
     /// Lets an admitted node heal again after it has run for an hour.
     pub(super) fn forget_if_old(&mut self, cx: &mut Context) {
-        if self.healed_at.take_if(|at| cx.now.since(*at) >= HEALING_PAUSE).is_some() {
+        if self.healed_at.is_some_and(|at| cx.now.since(at) >= HEALING_PAUSE) {
+            self.healed_at = None;
             cx.push(Output::ForgetHealing);
         }
     }
 }
 
-fn is_only_voter(node: &ServingState) -> bool {
-    node.machine.conf().voters == [node.cx.identity.node]
+fn is_only_voter(serving: &ServingState) -> bool {
+    serving.machine.conf().voters == [serving.cx.identity.node]
 }

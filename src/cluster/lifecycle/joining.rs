@@ -1,4 +1,4 @@
-//! How a member answers a probe, and how the leader gives a searching node its place.
+//! How a member answers a probe, and how the leader lets a searching node join.
 //!
 //! | the leader finds | with the autopilot | without it |
 //! |---|---|---|
@@ -16,137 +16,166 @@ use crate::cluster::members::{
     Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe, outdated_proof,
     removal_proof,
 };
-use crate::cluster::replication::Context;
+use crate::cluster::replication::{Context, MemberIdentity};
 use crate::state_machine::{InviteCommand, Member, MemberChange, MemberRejection, check_joining};
 
-/// Returns the answer to a probe, and the change that gives its sender a place.
+/// Returns the answer to a probe, and the change of the members that lets its sender join, if any.
 pub(super) fn answer(
-    node: &LifecycleView<'_>,
+    view: &LifecycleView<'_>,
     from: &Contact,
     probe: &Probe,
 ) -> (Answer, Option<MemberChange>) {
-    let mut sender = node.own_report();
-    let autopilot = node.cx.settings.autopilot;
+    let mut sender = view.own_report();
+    let autopilot = view.cx.settings.autopilot;
     // Without the autopilot, a stranger must not learn what identifies a member.
     sender.member = sender.member.filter(|_| autopilot);
-    let is_for_this =
+    let is_for_this_cluster =
         |join: &JoinRequest| join.cluster == sender.cluster && probe.sender.accepts(&sender.token);
-    let (view, decision) = match probe.join {
-        _ if !node.stage.has_state() => (None, Ok(None)),
-        Some(join) if is_for_this(&join) => match view_for(node, from, join.incarnation) {
-            Some(view) => (Some(view), Ok(None)),
-            None => (None, let_join(node, from, join)),
-        },
-        _ if is_outdated(node, &probe.sender) => (None, Ok(None)),
-        _ => (view_for_member(node, from, &probe.sender), Ok(None)),
+
+    let mut cluster_view = None;
+    let mut change = None;
+    let mut refusal = None;
+    if view.stage.has_state() {
+        if let Some(join) = probe.join.filter(is_for_this_cluster) {
+            cluster_view = cluster_view_for(view, from, join.incarnation);
+            if cluster_view.is_none() && decides_joins(view) {
+                match let_join(view, from, join) {
+                    Ok(accepted) => change = Some(accepted),
+                    Err(reason) => refusal = Some(shorten(&reason)),
+                }
+            }
+        } else if !is_outdated(view, &probe.sender) {
+            cluster_view = cluster_view_for_member(view, from, &probe.sender);
+        }
+    }
+
+    let proofs = if cluster_view.is_none() { proofs(view, &probe.sender) } else { Vec::new() };
+    let answer = Answer {
+        nonce: probe.nonce,
+        target: probe.target.clone(),
+        sender,
+        view: cluster_view,
+        refusal,
+        proofs,
     };
-    // A reason can list many addresses. A character has up to 4 bytes.
-    let shorten = |reason: &String| reason.chars().take(MAX_REASON_BYTES / 4).collect();
-    let refusal = decision.as_ref().err().map(shorten);
-    let proofs = if view.is_none() { proofs(node, &probe.sender) } else { Vec::new() };
-    let nonce = probe.nonce;
-    let target = probe.target.clone();
-    (Answer { nonce, target, sender, view, refusal, proofs }, decision.ok().flatten())
+    (answer, change)
+}
+
+/// Cuts the reason for a refusal, which can list many addresses, to the size that an answer allows.
+fn shorten(reason: &str) -> String {
+    // A character has up to 4 bytes.
+    reason.chars().take(MAX_REASON_BYTES / 4).collect()
 }
 
 /// Returns the proofs for a member that was removed or is an old copy.
 ///
-/// Its hellos may reach no current member, and the replies may go to the newer copy.
-fn proofs(node: &LifecycleView<'_>, report: &NodeReport) -> Vec<u64> {
-    let Some((id, (_, boot))) = report.member else { return Vec::new() };
-    let members = node.members;
-    let secrets = node.cx.peers.view.secrets.iter();
+/// Such a member may never learn this from hellos: its hellos may reach no current member, and the
+/// replies may go to the newer copy.
+fn proofs(view: &LifecycleView<'_>, report: &NodeReport) -> Vec<u64> {
+    let Some(MemberIdentity { node: id, boot, .. }) = report.member else { return Vec::new() };
+    let members = view.members;
+    let secrets = view.cx.peers.view.secrets.iter();
     if members.is_removed(id) {
         return secrets.map(|secret| removal_proof(*secret, id, members.may_return(id))).collect();
     }
-    let is_outdated = is_outdated(node, report);
+    let is_outdated = is_outdated(view, report);
     secrets.filter(|_| is_outdated).map(|secret| outdated_proof(*secret, id, boot)).collect()
 }
 
-fn is_outdated(node: &LifecycleView<'_>, report: &NodeReport) -> bool {
-    let Some((id, (incarnation, boot))) = report.member else { return false };
-    let member = node.members.get(id).filter(|it| it.incarnation == Some(incarnation));
-    node.has_own_state() && member.is_some_and(|member| boot.contradicts(member.boot))
+/// Returns whether the sender of a report runs a member from an old copy of its directory.
+fn is_outdated(view: &LifecycleView<'_>, report: &NodeReport) -> bool {
+    let Some(MemberIdentity { node: id, incarnation, boot }) = report.member else { return false };
+    let member = view.members.get(id).filter(|member| member.incarnation == Some(incarnation));
+    view.has_own_state() && member.is_some_and(|member| boot.contradicts(member.boot))
 }
 
-/// Returns the view if a committed entry has bound a member at this place to `incarnation`.
-fn view_for(
-    node: &LifecycleView<'_>,
+/// Returns the cluster view if a committed entry has bound the sender's member to `incarnation`.
+fn cluster_view_for(
+    view: &LifecycleView<'_>,
     from: &Contact,
     incarnation: Incarnation,
 ) -> Option<ClusterView> {
-    let is_sender = |it: &Member| it.incarnation == Some(incarnation) && is_at(node, it, from);
-    node.members.iter().any(is_sender).then(|| node.members.view())
+    let is_sender =
+        |member: &Member| member.incarnation == Some(incarnation) && is_at(view, member, from);
+    view.members.iter().any(is_sender).then(|| view.members.view())
 }
 
-/// Returns the view for a node that runs a member of this cluster, or a former member.
-fn view_for_member(
-    node: &LifecycleView<'_>,
+/// Returns the cluster view for a node that runs a member of this cluster, or a former member.
+fn cluster_view_for_member(
+    view: &LifecycleView<'_>,
     from: &Contact,
     report: &NodeReport,
 ) -> Option<ClusterView> {
-    let is_own_cluster = report.cluster == node.cx.peers.address.cluster;
-    let (_, (incarnation, _)) = report.member.filter(|_| is_own_cluster)?;
-    // A removed member needs the addresses of the members, to learn from them that it is.
-    let without_secrets = || ClusterView { secrets: Vec::new(), ..node.members.view() };
-    view_for(node, from, incarnation).or_else(|| node.cx.settings.autopilot.then(without_secrets))
+    let is_own_cluster = report.cluster == view.cx.peers.address.cluster;
+    let incarnation = report.member.filter(|_| is_own_cluster)?.incarnation;
+    // A removed member needs the addresses of the members, to learn of its removal from them.
+    let without_secrets = || ClusterView { secrets: Vec::new(), ..view.members.view() };
+    cluster_view_for(view, from, incarnation)
+        .or_else(|| view.cx.settings.autopilot.then(without_secrets))
 }
 
-/// Returns whether a node may stand for a member.
+/// Returns whether the sender `from` may speak for `member`.
 ///
-/// The transport may have verified only the address, so without the autopilot it must match.
-fn is_at(node: &LifecycleView<'_>, member: &Member, from: &Contact) -> bool {
-    member.name == from.name && (node.cx.settings.autopilot || member.address == from.address)
+/// The transport may have verified only the address, so without the autopilot the address must
+/// match too.
+fn is_at(view: &LifecycleView<'_>, member: &Member, from: &Contact) -> bool {
+    member.name == from.name && (view.cx.settings.autopilot || member.address == from.address)
 }
 
-/// Returns the change that gives a node its place, or why it gets none now.
+/// Returns whether this node accepts or refuses the requests to join, as only a leader does.
+fn decides_joins(view: &LifecycleView<'_>) -> bool {
+    // A founder that is about to join another cluster must stay alone.
+    view.cx.is_leader() && view.cluster_to_join().is_none()
+}
+
+/// Returns the change that lets a node join, or the reason why the node cannot join now.
 fn let_join(
-    node: &LifecycleView<'_>,
+    view: &LifecycleView<'_>,
     from: &Contact,
     join: JoinRequest,
-) -> Result<Option<MemberChange>, String> {
-    // A founder that is about to join another cluster must stay alone.
-    if !node.cx.is_leader() || node.cluster_to_join().is_some() {
-        return Ok(None);
-    }
-    let subject = format_args!("the cluster, whose leader supports {},", node.cx.settings.formats);
-    join.formats.check(node.cx.format, subject).map_err(|error| error.to_string())?;
-    let change = change_for(node, from, join)?;
+) -> Result<MemberChange, String> {
+    let subject = format_args!("the cluster, whose leader supports {},", view.cx.settings.formats);
+    join.formats.check(view.cx.format, subject).map_err(|error| error.to_string())?;
+    let change = change_for(view, from, join)?;
     if matches!(change, MemberChange::Invite(InviteCommand { replaces: None, .. })) {
-        let responding = node.members.iter().filter(|member| !node.cx.peers.is_lost(member.id));
+        let responding = view.members.iter().filter(|member| !view.cx.peers.is_lost(member.id));
         check_joining(responding).map_err(|rejection| rejection.to_string())?;
     }
-    match (node.members.check(&change), most_silent_learner(node)) {
-        (Ok(()), _) => Ok(Some(change)),
-        (Err(MemberRejection::TooManyMembers(_)), Some(id)) => Ok(Some(MemberChange::Evict { id })),
+    match (view.members.check(&change), most_silent_learner(view)) {
+        (Ok(()), _) => Ok(change),
+        (Err(MemberRejection::TooManyMembers(_)), Some(id)) => Ok(MemberChange::Evict { id }),
         (Err(rejection), _) => Err(rejection.to_string()),
     }
 }
 
-/// Returns the learner that yields its place in a full list.
-fn most_silent_learner(node: &LifecycleView<'_>) -> Option<NodeId> {
-    let Context { peers, settings, .. } = node.cx;
-    let absence = |it: &Member| Some((peers.by_id.get(&it.id)?.lost_for(settings.tick)?, it.id));
-    let learners = node.members.iter().filter(|it| settings.autopilot && it.is_evictable());
+/// Returns the learner to evict if the list of the members is full.
+fn most_silent_learner(view: &LifecycleView<'_>) -> Option<NodeId> {
+    let Context { peers, settings, .. } = view.cx;
+    let absence =
+        |member: &Member| Some((peers.by_id.get(&member.id)?.lost_for(settings.tick)?, member.id));
+    let learners = view.members.iter().filter(|member| settings.autopilot && member.is_evictable());
     learners.filter_map(absence).max().map(|(_, id)| id)
 }
 
+/// Returns the change that binds a node to its invitation, or that invites it as a new member.
 fn change_for(
-    node: &LifecycleView<'_>,
+    view: &LifecycleView<'_>,
     from: &Contact,
     join: JoinRequest,
 ) -> Result<MemberChange, String> {
     let Contact { name, address } = from.clone();
-    let members = node.members;
-    let is_reserved = |it: &&Member| {
-        it.incarnation.is_none() && it.address == address && (it.name.is_empty() || it.name == name)
+    let members = view.members;
+    let is_reserved = |member: &&Member| {
+        member.incarnation.is_none()
+            && member.address == address
+            && (member.name.is_empty() || member.name == name)
     };
     if let Some(&Member { id, .. }) = members.iter().find(is_reserved) {
         return Ok(MemberChange::Bind { id, incarnation: join.incarnation, name });
     }
-    // A stray copy of a replica must not push out the one that is running.
+    // A stray copy of a replica must not replace the member that is running.
     let namesakes = members.iter().filter(|member| member.name == name);
-    if let Some(running) = namesakes.clone().find(|it| !node.cx.peers.is_lost(it.id)) {
+    if let Some(running) = namesakes.clone().find(|member| !view.cx.peers.is_lost(member.id)) {
         return Err(format!(
             "the member at {:?} has the name {name:?} and still responds: give each replica \
              its own name",
@@ -154,7 +183,7 @@ fn change_for(
         ));
     }
     let replaced = namesakes.max_by_key(|member| member.invited_at);
-    if !node.cx.settings.autopilot && !replaced.is_some_and(|it| is_at(node, it, from)) {
+    if !view.cx.settings.autopilot && !replaced.is_some_and(|member| is_at(view, member, from)) {
         return Err(format!(
             "no member has the name {name:?} and the address {address:?}, and the autopilot is \
              off: add this node as a member first"

@@ -11,12 +11,15 @@
 //! | file | content |
 //! |---|---|
 //! | `search.rs` | this node asks its seeds and silent members |
-//! | `view.rs` | it chooses a cluster from their answers |
+//! | `view.rs` | this node chooses a cluster from their answers |
 //! | `joining.rs` | a member answers, and the leader gives a searching node an id |
 //! | `founding.rs` | this node begins a new cluster |
-//! | `creation.rs` | it becomes a new member, with a new data directory |
-//! | `healing.rs` | it searches or halts after its replica has ended |
-//! | `obstacle.rs` | why it is not ready, in words |
+//! | `creation.rs` | this node becomes a new member, with a new data directory |
+//! | `healing.rs` | this node searches or halts after its replica has ended |
+//! | `obstacle.rs` | why this node is not ready, in words |
+//! | `stage.rs` | the stages, and the transitions between them |
+//! | `status.rs` | the status of this node |
+//! | `timekeeper.rs` | the clock of the Raft ticks |
 
 mod creation;
 mod founding;
@@ -37,7 +40,6 @@ pub use self::healing::{DirectoryState, SearchCause};
 use self::obstacle::{ObstacleLog, obstacle};
 use self::search::{Search, SearchHandler};
 use self::stage::{Stage, StageHandler};
-pub use self::status::CoreStatus;
 use self::timekeeper::Timekeeper;
 use self::view::LifecycleView;
 use crate::base::entry::HardState;
@@ -77,7 +79,7 @@ pub struct RecoveredMember {
 
 /// A node as a state machine. See the module documentation.
 pub struct Core {
-    node: ServingState,
+    serving: ServingState,
     stage: Stage,
     search: Search,
     healing: Healing,
@@ -105,25 +107,27 @@ impl Core {
         let healed_at = directory.has_healed.then_some(now);
         let mut core = Self {
             timekeeper: Timekeeper::new(now, settings.tick, settings.election_ticks),
-            node: ServingState::new(Context::new(settings, identity, peers, now), machine),
+            serving: ServingState::new(Context::new(settings, identity, peers, now), machine),
             stage: Stage::default(),
             search: Search::new(seed, now),
             healing: Healing { healed_at, ..Healing::default() },
             obstacle_log: ObstacleLog::default(),
         };
-        core.node.cx.counters.repairs.damages = directory.damages;
+
+        core.serving.cx.counters.repairs.damages = directory.damages;
         match log {
-            Some(log) => core.stage = Stage::Member(Replica::new(&mut core.node, log, seed)?),
-            None => core.node.on_members_changed(),
+            Some(log) => core.stage = Stage::Member(Replica::new(&mut core.serving, log, seed)?),
+            None => core.serving.on_members_changed(),
         }
         if let Some(cause) = directory.cause {
             StageHandler::new(&mut core).search(cause)?;
         } else if let Stage::Member(replica) = &mut core.stage {
-            HelloHandler::new(&mut core.node, replica).greet_all();
-            replica.admission.admit_if_confirmed(&core.node.cx, &mut replica.consensus);
+            HelloHandler::new(&mut core.serving, replica).greet_all();
+            replica.admission.admit_if_confirmed(&core.serving.cx, &mut replica.consensus);
         }
         core.advance_search()?;
-        core.check_running().map(|()| core)
+        core.check_running()?;
+        Ok(core)
     }
 
     /// Handles one input. [`poll`](Self::poll) returns the resulting outputs.
@@ -132,14 +136,31 @@ impl Core {
     /// a request to renew a lease, the lease could expire before its holder's deadline.
     pub fn handle(&mut self, now: Instant, input: Input) -> Result<()> {
         let is_request = input.serves_requests() && self.stage.is_admitted();
-        let cx = &mut self.node.cx;
+        let cx = &mut self.serving.cx;
         cx.due = cx.due.max(if is_request { DueWork::Requests } else { DueWork::All });
         cx.now = cx.now.max(now);
-        let Some(input) = self.node.handle(input) else { return Ok(()) };
-        match (input, &mut self.stage) {
-            (Input::Member(input), _) => self.handle_member_input(*input)?,
-            (input, Stage::Member(replica)) => replica.handle(&mut self.node, input)?,
-            (input, _) => self.node.handle_without_replica(input),
+
+        match input {
+            // These inputs do not reach the replica, so they cannot end it.
+            Input::Time => return Ok(()),
+            Input::Request(request) => {
+                self.serving.handle_request(request);
+                return Ok(());
+            }
+            Input::Disk(report) => {
+                self.serving.record_disk_report(report);
+                if let Stage::Member(replica) = &mut self.stage {
+                    replica.on_disk_report(&mut self.serving, report);
+                }
+            }
+            Input::Replica(input) => {
+                if let Stage::Member(replica) = &mut self.stage {
+                    replica.handle(&mut self.serving, input)?;
+                } else {
+                    self.serving.handle_without_replica(input);
+                }
+            }
+            Input::Member(input) => self.handle_member_input(*input)?,
         }
         StageHandler::new(self).drop_ended_replica()
     }
@@ -158,93 +179,103 @@ impl Core {
                 None
             }
         };
-        outcome.map_or(Ok(()), |outcome| StageHandler::new(self).on_search_outcome(outcome))
+        if let Some(outcome) = outcome {
+            StageHandler::new(self).on_search_outcome(outcome)?;
+        }
+        Ok(())
     }
 
     /// Returns the next output, or `None` if there is none until the next input.
     pub fn poll(&mut self) -> Result<Option<Output>> {
-        let output = self.node.cx.next_output();
-        if output.is_some() || self.node.cx.due == DueWork::None {
+        let output = self.serving.cx.next_output();
+        if output.is_some() || self.serving.cx.due == DueWork::None {
             return Ok(output);
         }
         let settled = self.settle();
-        self.node.cx.due = DueWork::None;
-        settled.map(|()| self.node.cx.next_output())
+        self.serving.cx.due = DueWork::None;
+        settled?;
+        Ok(self.serving.cx.next_output())
     }
 
     /// Processes all inputs since the last call, and a limited number of committed entries.
     fn settle(&mut self) -> Result<()> {
         self.check_running()?;
         if let Stage::Member(replica) = &mut self.stage {
-            replica.start_iteration(&mut self.node)?;
+            replica.start_iteration(&mut self.serving)?;
         }
-        match self.timekeeper.take_due(self.node.cx.now) {
-            0 => {}
-            ticks => self.tick(ticks)?,
+        let ticks = self.timekeeper.take_due(self.serving.cx.now);
+        if ticks > 0 {
+            self.tick(ticks)?;
         }
+
         self.expire();
-        let node = &mut self.node;
+        let serving = &mut self.serving;
         if let Stage::Member(replica) = &mut self.stage {
-            replica.advance(node)?;
+            replica.advance(serving)?;
             StageHandler::new(self).drop_ended_replica()?;
         } else {
-            node.leases.maintain(&mut node.cx, &mut node.writes);
+            serving.leases.maintain(&mut serving.cx, &mut serving.writes);
         }
-        self.node.finish_iteration();
+
+        self.serving.finish_iteration();
         match &mut self.stage {
-            Stage::Member(replica) => replica.finish_iteration(&mut self.node),
-            Stage::Creating(creation) => creation.advance(&mut self.node),
+            Stage::Member(replica) => replica.finish_iteration(&mut self.serving),
+            Stage::Creating(creation) => creation.advance(&mut self.serving),
             Stage::Searching(_) | Stage::Halted(..) => {}
         }
         Ok(())
     }
 
     fn tick(&mut self, ticks: u32) -> Result<()> {
-        self.node.cx.due = DueWork::All;
+        self.serving.cx.due = DueWork::All;
         let awaits_other_cluster = self.view().awaited_cluster().is_some();
         if let Stage::Member(replica) = &mut self.stage {
-            replica.tick(&mut self.node, ticks, awaits_other_cluster);
+            replica.tick(&mut self.serving, ticks, awaits_other_cluster);
             StageHandler::new(self).drop_ended_replica()?;
         } else {
-            // The last messages of a former member have left. Its connections would compete with
-            // those of a newer copy.
-            self.node.cx.peers.by_id.clear();
-            self.node.cx.publish_peers();
+            // The last messages of the former member were sent by now. Close its connections,
+            // because they would compete with the connections of a newer copy of the directory.
+            self.serving.cx.peers.by_id.clear();
+            self.serving.cx.publish_peers();
         }
+
         self.advance_search()?;
         let obstacle = obstacle(&self.view());
-        self.obstacle_log.update(&self.node.cx, obstacle);
+        self.obstacle_log.update(&self.serving.cx, obstacle);
         if self.stage.is_admitted() {
-            self.healing.forget_if_old(&mut self.node.cx);
+            self.healing.forget_if_old(&mut self.serving.cx);
         }
         Ok(())
     }
 
     fn advance_search(&mut self) -> Result<()> {
-        let outcome = SearchHandler::new(self).advance();
-        outcome.map_or(Ok(()), |outcome| StageHandler::new(self).on_search_outcome(outcome))
+        if let Some(outcome) = SearchHandler::new(self).advance() {
+            StageHandler::new(self).on_search_outcome(outcome)?;
+        }
+        Ok(())
     }
 
     /// Fails the requests and writes whose deadline has passed.
     fn expire(&mut self) {
-        if !self.node.cx.deadlines.start_expiry(self.node.cx.now) {
+        if !self.serving.cx.deadlines.start_expiry(self.serving.cx.now) {
             return;
         }
-        self.node.cx.obstacle = obstacle(&self.view());
-        let now = self.node.cx.now;
-        let node = &mut self.node;
-        node.cx.due = DueWork::All;
-        for (owner, response) in node.writes.expire(&mut node.cx) {
+        self.serving.cx.obstacle = obstacle(&self.view());
+        let now = self.serving.cx.now;
+        let serving = &mut self.serving;
+        serving.cx.due = DueWork::All;
+
+        for (owner, response) in serving.writes.expire(&mut serving.cx) {
             match &mut self.stage {
-                Stage::Member(replica) => replica.complete_write(node, owner, response, now),
-                _ => node.complete_write(owner, response, now),
+                Stage::Member(replica) => replica.complete_write(serving, owner, response, now),
+                _ => serving.complete_write(owner, response, now),
             }
         }
-        node.leases.expire(&mut node.cx);
-        node.reads.expire(&mut node.cx);
-        node.values.expire(&mut node.cx);
+        serving.leases.expire(&mut serving.cx);
+        serving.reads.expire(&mut serving.cx);
+        serving.values.expire(&mut serving.cx);
         if let Stage::Member(replica) = &mut self.stage {
-            replica.expire(node);
+            replica.expire(serving);
         }
     }
 
@@ -257,80 +288,78 @@ impl Core {
     }
 
     fn view(&self) -> LifecycleView<'_> {
-        let Self { node, search, stage, .. } = self;
-        LifecycleView { cx: &node.cx, members: node.machine.members(), search, stage }
+        let Self { serving, search, stage, .. } = self;
+        LifecycleView { cx: &serving.cx, members: serving.machine.members(), search, stage }
     }
 
     // ---- queries
 
     /// Returns the time by which the caller must pass [`Input::Time`].
     pub fn wake_at(&self) -> Instant {
-        let ServingState { cx, machine, leases, values, .. } = &self.node;
+        let ServingState { cx, machine, leases, values, .. } = &self.serving;
         if self.has_unapplied() && values.entry.is_none() {
             return cx.now;
         }
         let next = self.timekeeper.next_tick.min(cx.deadlines.earliest());
-        let tick =
-            self.stage.replica().and_then(|it| it.lease_clock.next_due(&machine.tick_demand()));
+        let tick = self
+            .stage
+            .replica()
+            .and_then(|replica| replica.lease_clock.next_due(&machine.tick_demand()));
         [tick, leases.managed.next_due()].into_iter().flatten().fold(next, Instant::min)
-    }
-
-    pub fn status(&self) -> CoreStatus {
-        CoreStatus::of(self)
     }
 
     /// Returns the members in the state of this node.
     pub fn member_list(&self) -> MemberList {
-        ReportedMembers::new(&self.node, self.stage.replica()).list()
+        ReportedMembers::new(&self.serving, self.stage.replica()).list()
     }
 
     /// Returns whether a closing node must wait until the votes have moved.
     ///
-    /// A member whose disk takes no entries would not learn of the move.
+    /// A member whose disk takes no entries does not wait, because it would not learn of the move.
     pub fn delays_close(&self) -> bool {
-        !self.node.disk.is_rejecting()
-            && self.stage.replica().is_some_and(|replica| replica.delays_close(&self.node))
+        !self.serving.disk.is_rejecting()
+            && self.stage.replica().is_some_and(|replica| replica.delays_close(&self.serving))
     }
 
     /// Returns the address at which the other nodes reach this one.
     pub fn own_address(&self) -> &str {
-        self.node.cx.own_address()
+        self.serving.cx.own_address()
     }
 
     /// Returns the number of outputs that wait for [`poll`](Self::poll).
     pub fn output_count(&self) -> usize {
-        self.node.cx.output_count()
+        self.serving.cx.output_count()
     }
 
     /// Returns a reader of the store's data. It can be used on any thread.
     pub fn reader(&self) -> MvccReader {
-        self.node.machine.reader()
+        self.serving.machine.reader()
     }
 
     /// Returns the watch hub. The caller advances it after every event-loop iteration.
     pub fn watch_hub(&self) -> &Arc<WatchHub> {
-        &self.node.watch_hub
+        &self.serving.watch_hub
     }
 
     pub fn lease_releases(&self) -> Arc<LeaseReleases> {
-        Arc::clone(&self.node.leases.releases)
+        Arc::clone(&self.serving.leases.releases)
     }
 
     pub fn machine(&self) -> &StateMachine {
-        &self.node.machine
+        &self.serving.machine
     }
 
     pub fn address(&self) -> &EnvelopeAddress {
-        &self.node.cx.peers.address
+        &self.serving.cx.peers.address
     }
 
     /// Ends all managed leases when the node stops. The caller must wake the waiters of each one.
     pub fn end_managed_leases(&mut self) -> Vec<Arc<ManagedLease>> {
-        self.node.leases.managed.end_where(self.node.cx.now, |_| true)
+        self.serving.leases.managed.end_where(self.serving.cx.now, |_| true)
     }
 
     pub fn garbage_collector(&mut self) -> GarbageCollector<'_> {
-        GarbageCollector::new(&mut self.node)
+        GarbageCollector::new(&mut self.serving)
     }
 
     /// Returns the term and the vote, with the last applied entry as the commit index.
@@ -339,7 +368,7 @@ impl Core {
     /// commit index of consensus would be wrong here: up to that index, the log on disk may still
     /// contain old entries that a new leader has replaced.
     ///
-    /// `None` if the log may belong to another member than the state.
+    /// Returns `None` if the log and the state may belong to different members.
     pub fn final_hard_state(&self) -> Option<HardState> {
         let replica = self.stage.replica().filter(|_| self.view().has_own_state())?;
         Some(HardState { commit: self.machine().applied().0, ..replica.consensus.hard_state() })
@@ -350,16 +379,16 @@ impl Core {
     pub fn take_write_durations(
         &mut self,
     ) -> crate::requests::duration_histogram::DurationHistogram {
-        std::mem::take(&mut self.node.writes.durations)
+        std::mem::take(&mut self.serving.writes.durations)
     }
 
     pub fn format(&self) -> Format {
-        self.node.cx.format
+        self.serving.cx.format
     }
 
     /// Returns the term for response headers.
     pub fn term(&self) -> Term {
-        self.node.cx.role.term
+        self.serving.cx.role.term
     }
 
     /// Returns whether the local state is known to contain every acknowledged write.
@@ -368,9 +397,9 @@ impl Core {
     /// other member can then have committed a write that is missing here. A learner can acknowledge
     /// a write before this member has applied it.
     pub fn leads_alone(&self) -> bool {
-        let is_current = || self.node.machine.members().len() == 1 || !self.has_unapplied();
-        self.stage.replica().is_some_and(|it| it.consensus.leads_alone())
-            && self.node.cx.is_open
+        let is_current = || self.serving.machine.members().len() == 1 || !self.has_unapplied();
+        self.stage.replica().is_some_and(|replica| replica.consensus.leads_alone())
+            && self.serving.cx.is_open
             && is_current()
     }
 
@@ -378,21 +407,23 @@ impl Core {
     ///
     /// Zero if no such time is known. The writes may have been acknowledged by any member.
     pub fn current_as_of(&self) -> Instant {
-        self.node.reads.current_as_of
+        self.serving.reads.current_as_of
     }
 
     /// Returns the best member to transfer the leadership to. `None` if this member does not lead.
     pub fn successor(&self) -> Option<NodeId> {
-        successor(&self.node.cx, self.machine(), &self.stage.replica()?.consensus)
+        successor(&self.serving.cx, self.machine(), &self.stage.replica()?.consensus)
     }
 
-    /// Returns what the next entry waits for, and so all pending writes.
+    /// Returns what the next entry waits for. All pending writes wait for that entry.
     pub fn wait_stage(&self) -> WaitStage {
-        let machine = &self.node.machine;
+        let machine = &self.serving.machine;
         let replica = self.stage.replica();
         if self.has_unapplied() || machine.unfinished_since().is_some() {
             WaitStage::Apply
-        } else if replica.is_some_and(|it| it.consensus.is_syncing(machine.applied().0.next())) {
+        } else if replica
+            .is_some_and(|replica| replica.consensus.is_syncing(machine.applied().0.next()))
+        {
             WaitStage::Disk
         } else {
             WaitStage::Quorum
@@ -400,7 +431,7 @@ impl Core {
     }
 
     pub fn name(&self) -> &str {
-        &self.node.cx.settings.name
+        &self.serving.cx.settings.name
     }
 
     /// Returns whether committed entries are left for a later iteration.
@@ -409,67 +440,69 @@ impl Core {
     }
 
     pub fn has_leader(&self) -> bool {
-        self.node.cx.role.leader.is_some()
+        self.serving.cx.role.leader.is_some()
     }
 
     /// Returns whether there has been no leader for three election timeouts.
     pub fn is_leaderless(&self) -> bool {
-        self.node.leader_history.is_missing
+        self.serving.leader_history.is_missing
     }
 
     /// Returns whether this member learns of new writes.
     pub fn is_connected(&self) -> bool {
-        self.has_leader() && self.node.cx.is_open && self.node.disk.outage().is_none()
+        self.has_leader() && self.serving.cx.is_open && self.serving.disk.outage().is_none()
     }
 
     /// Returns since when, and why, this member is not [connected](Self::is_connected).
     pub fn outage(&self) -> Option<(Instant, String)> {
-        if self.has_leader() && self.node.cx.is_open {
-            return self.node.disk.outage().map(|(since, reason)| (since, reason.to_owned()));
+        if self.has_leader() && self.serving.cx.is_open {
+            return self.serving.disk.outage().map(|(since, reason)| (since, reason.to_owned()));
         }
         let reason =
             obstacle(&self.view()).unwrap_or_else(|| "the member has no leader".to_owned());
-        Some((self.node.leader_history.last_known_at.unwrap_or(self.node.cx.now), reason))
+        Some((self.serving.leader_history.last_known_at.unwrap_or(self.serving.cx.now), reason))
     }
 
-    /// Returns the state of a lease, or `None` if the filter lets no such lease pass.
+    /// Returns the state of a lease, or `None` if it does not exist or fails the filter.
     pub fn lease_info(&self, id: LeaseId, filter: &LeaseFilter) -> Option<LeaseInfo> {
-        let leases = self.node.machine.leases();
+        let leases = self.serving.machine.leases();
         let lease = leases.find(id, filter)?;
         let replica = lease.until.and(self.stage.replica());
-        let elapsed = replica.map_or(0, |it| it.lease_clock.millis_since_applied(self.node.cx.now));
+        let elapsed = replica
+            .map_or(0, |replica| replica.lease_clock.millis_since_applied(self.serving.cx.now));
         Some(LeaseInfo {
             granted_ttl: Duration::from_millis(lease.ttl),
             remaining_ttl: Duration::from_millis(leases.remaining(lease).saturating_sub(elapsed)),
         })
     }
 
-    /// Returns the time of the lease clock, with the time since the last tick.
+    /// Returns the time of the lease clock plus the time since the last tick.
     pub fn estimate_clock(&self) -> u64 {
-        let now = self.node.cx.now;
-        let elapsed = self.stage.replica().map_or(0, |it| it.lease_clock.millis_since_applied(now));
-        self.node.machine.leases().clock().now + elapsed
+        let now = self.serving.cx.now;
+        let elapsed =
+            self.stage.replica().map_or(0, |replica| replica.lease_clock.millis_since_applied(now));
+        self.serving.machine.leases().clock().now + elapsed
     }
 
     pub fn jobs_mut(&mut self) -> &mut JobIndex {
-        self.node.machine.jobs_mut()
+        self.serving.machine.jobs_mut()
     }
 
     /// Puts a key on this member only, as a bug would.
     #[cfg(any(test, feature = "internals"))]
     pub fn corrupt_state(&mut self, key: &[u8], value: &[u8]) {
-        self.node.machine.corrupt(key, value);
+        self.serving.machine.corrupt(key, value);
     }
 
     /// Returns the log of this member, or `None` if the node is no member.
     #[cfg(any(test, feature = "internals"))]
     pub fn inspect(&self) -> Option<ReplicaView<'_>> {
-        self.stage.replica().map(|replica| ReplicaView::of(&self.node, replica))
+        self.stage.replica().map(|replica| ReplicaView::of(&self.serving, replica))
     }
 
     #[cfg(any(test, feature = "internals"))]
     pub fn inspector(&self) -> CoreInspector<'_> {
-        CoreInspector { node: &self.node, replica: self.stage.replica() }
+        CoreInspector { serving: &self.serving, replica: self.stage.replica() }
     }
 
     /// Appends the sizes of all bounded collections. Call this only between event-loop iterations.

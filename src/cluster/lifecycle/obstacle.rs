@@ -2,6 +2,7 @@
 
 use super::Stage;
 use super::healing::UnusedDirectory;
+use super::search::Prober;
 use super::view::LifecycleView;
 use crate::base::members::{MemberState, PromotionDelay};
 use crate::base::time::Instant;
@@ -17,11 +18,11 @@ const LOST_QUORUM_REMEDY: &str = "start the missing members with their data; if 
                                   up the member that has applied the most before you stop it, \
                                   empty all directories, and found a new cluster from the backup";
 
-/// The current obstacle, so that a lasting one is logged once.
+/// The current obstacle, which is logged once if it lasts.
 #[derive(Debug, Default)]
 pub(super) struct ObstacleLog {
     current: Option<String>,
-    /// When to log it. `None` if that is done.
+    /// When to log the obstacle. `None` after it was logged.
     due_at: Option<Instant>,
 }
 
@@ -32,7 +33,9 @@ impl ObstacleLog {
         if self.current != obstacle {
             let due_at = now.after(cx.settings.election * LOG_TIMEOUTS);
             *self = Self { current: obstacle, due_at: Some(due_at) };
-        } else if let Some(reason) = obstacle.filter(|_| self.due_at.is_some_and(|at| at <= now)) {
+        } else if let Some(reason) = obstacle
+            && self.due_at.is_some_and(|at| at <= now)
+        {
             self.due_at = None;
             cx.report(move |cluster, member| {
                 tracing::warn!(%cluster, member, reason, "this node cannot serve requests");
@@ -41,53 +44,53 @@ impl ObstacleLog {
     }
 }
 
-/// Returns why this node takes no part in a cluster, and what to do, if that is so.
-pub(super) fn obstacle(node: &LifecycleView<'_>) -> Option<String> {
-    match (node.stage, node.member_state()) {
+/// Returns why this node takes no part in a cluster, and what to do. `None` if it takes part.
+pub(super) fn obstacle(view: &LifecycleView<'_>) -> Option<String> {
+    match (view.stage, view.member_state()) {
         (Stage::Halted(..), _) => None,
         (Stage::Creating(creation), _) => {
             let failure = creation.failure.as_ref()?;
             Some(format!("this node has joined, but cannot create its files: {failure}"))
         }
-        (_, MemberState::Searching) => Some(search_obstacle(node)),
+        (_, MemberState::Searching) => Some(search_obstacle(view)),
         (Stage::Searching(UnusedDirectory { cause, .. }), _) => {
-            Some(format!("this node needs a new id, because {cause}: {}", search_obstacle(node)))
+            Some(format!("this node needs a new id, because {cause}: {}", search_obstacle(view)))
         }
-        _ if node.cluster_to_join().is_some() => Some(search_obstacle(node)),
-        (_, MemberState::Founding) if !node.cx.has_contact() => Some(
+        _ if view.cluster_to_join().is_some() => Some(search_obstacle(view)),
+        (_, MemberState::Founding) if !view.cx.has_contact() => Some(
             "the new cluster has not opened, and has no leader: start its founder; if that has \
              lost its data, empty this directory"
                 .to_owned(),
         ),
-        (_, MemberState::Founding) => Some(founding_obstacle(node)),
+        (_, MemberState::Founding) => Some(founding_obstacle(view)),
         (Stage::Member(replica), MemberState::Joining) if waits_for_state(replica) => {
-            lost_quorum(node).or_else(|| Some(joining_obstacle(node, replica)))
+            lost_quorum(view).or_else(|| Some(joining_obstacle(view, replica)))
         }
-        _ if node.cx.has_contact() => refused_vote(node),
-        (_, state) => lost_quorum(node).or_else(|| seed_problem(node)).or_else(|| match state {
+        _ if view.cx.has_contact() => refused_vote(view),
+        (_, state) => lost_quorum(view).or_else(|| seed_problem(view)).or_else(|| match state {
             MemberState::Starting => Some(format!(
                 "too few other members have responded since the start: {}",
-                quorum_advice(node)
+                quorum_advice(view)
             )),
-            MemberState::Joining if !node.stage.is_admitted() => Some(
+            MemberState::Joining if !view.stage.is_admitted() => Some(
                 "no member has confirmed this one: if it was removed, empty its directory".into(),
             ),
-            _ if node.cx.role.leader.is_some() => None,
-            _ => Some(format!("this member has no leader: {}", quorum_advice(node))),
+            _ if view.cx.role.leader.is_some() => None,
+            _ => Some(format!("this member has no leader: {}", quorum_advice(view))),
         }),
     }
 }
 
 /// Returns why a node without an [`obstacle`] is not ready. Usually it only has to wait.
 pub(super) fn pending_step(
-    node: &LifecycleView<'_>,
+    view: &LifecycleView<'_>,
     members: &ReportedMembers<'_>,
 ) -> Option<String> {
-    let step = match (node.stage, node.members.get(node.cx.identity.node)) {
+    let step = match (view.stage, view.members.get(view.cx.identity.node)) {
         (Stage::Halted(_, error), _) => return Some(error.to_string()),
         (Stage::Creating(_), _) => "creates its data directory",
         (_, None) => "receives its first snapshot",
-        _ if node.cx.role.leader.is_none() => "waits for the election of a leader",
+        _ if view.cx.role.leader.is_none() => "waits for the election of a leader",
         (_, Some(own)) if members.has_final_role(own) => return None,
         (_, Some(own)) => match members.promotion_delay(own) {
             Some(PromotionDelay::NotNeeded) | None => "waits for a change of the members",
@@ -98,9 +101,9 @@ pub(super) fn pending_step(
 }
 
 /// Returns the remedy if this member replaces a voter, but may not take its vote.
-fn refused_vote(node: &LifecycleView<'_>) -> Option<String> {
-    let own = node.members.get(node.cx.identity.node).filter(|own| own.candidacy.never_votes)?;
-    let old = node.members.get(own.replaces?).filter(|old| !old.learner)?;
+fn refused_vote(view: &LifecycleView<'_>) -> Option<String> {
+    let own = view.members.get(view.cx.identity.node).filter(|own| own.candidacy.never_votes)?;
+    let old = view.members.get(own.replaces?).filter(|old| !old.learner)?;
     Some(format!(
         "this member replaces the voter {:?}, but may_vote is false: start a replica that may vote",
         old.name
@@ -108,24 +111,26 @@ fn refused_vote(node: &LifecycleView<'_>) -> Option<String> {
 }
 
 /// Names the voters that have not answered the probes of this member.
-fn quorum_advice(node: &LifecycleView<'_>) -> String {
-    let own = node.cx.peers.address;
-    let voters = node.cx.peers.view.members.iter();
+fn quorum_advice(view: &LifecycleView<'_>) -> String {
+    let own = view.cx.peers.address;
+    let voters = view.cx.peers.view.members.iter();
     let has_answered = |name| {
-        node.search.answers().any(|(contact, report)| {
+        view.search.answers().any(|(contact, report)| {
             contact.name == name && report.cluster == own.cluster && !report.is_healing
         })
     };
-    // The answer with the name of such a voter comes from its replacement.
-    let is_replaced =
-        |id| node.members.iter().any(|it| it.has_joined_itself && it.replaces == Some(id));
-    let others = voters.filter(|it| it.is_voter && it.id != own.node);
-    let silent = others.filter(|it| is_replaced(it.id) || !has_answered(it.name.as_str()));
-    let missing: VecSet<_> = silent.map(|it| it.name.as_str()).collect();
-    match Vec::from_iter(missing) {
-        missing if missing.is_empty() => "all voters answer: if this lasts, read their logs".into(),
-        missing => format!("the voters {missing:?} are missing: start them, or check the network"),
+    // A voter that is being replaced is missing: an answer with its name is from its replacement.
+    let is_replaced = |id| {
+        view.members.iter().any(|member| member.has_joined_itself && member.replaces == Some(id))
+    };
+    let others = voters.filter(|voter| voter.is_voter && voter.id != own.node);
+    let silent = others.filter(|voter| is_replaced(voter.id) || !has_answered(voter.name.as_str()));
+    let missing: VecSet<_> = silent.map(|voter| voter.name.as_str()).collect();
+    let missing = Vec::from_iter(missing);
+    if missing.is_empty() {
+        return "all voters answer: if this lasts, read their logs".into();
     }
+    format!("the voters {missing:?} are missing: start them, or check the network")
 }
 
 /// Returns whether the first snapshot of this member has not begun to arrive, or has failed.
@@ -135,11 +140,12 @@ fn waits_for_state(Replica { admission, consensus, snapshots, .. }: &Replica) ->
         && (snapshots.incoming.is_none() || snapshots.failure.is_some())
 }
 
-fn joining_obstacle(node: &LifecycleView<'_>, replica: &Replica) -> String {
+fn joining_obstacle(view: &LifecycleView<'_>, replica: &Replica) -> String {
     if let Some(failure) = &replica.snapshots.failure {
         return format!("this node has joined, but cannot store its snapshot: {failure}");
     }
-    let others = node.cx.peers.view.members.iter().filter(|it| it.id != node.cx.identity.node);
+    let others =
+        view.cx.peers.view.members.iter().filter(|member| member.id != view.cx.identity.node);
     let addresses: VecSet<_> = others.map(|member| &member.address).collect();
     format!(
         "this node has joined, but receives no snapshot: check that it can reach \
@@ -148,65 +154,66 @@ fn joining_obstacle(node: &LifecycleView<'_>, replica: &Replica) -> String {
 }
 
 /// Returns why a new cluster that has a leader has not opened.
-fn founding_obstacle(node: &LifecycleView<'_>) -> String {
-    if let Some((Contact { name, .. }, NodeReport { cluster, .. })) = node.awaited_cluster() {
+fn founding_obstacle(view: &LifecycleView<'_>) -> String {
+    if let Some((Contact { name, .. }, NodeReport { cluster, .. })) = view.awaited_cluster() {
         return format!(
             "{name:?} still runs cluster {cluster}: unless that cluster elects a leader, the \
              new one opens without its data"
         );
     }
-    let members = node.members;
+    let members = view.members;
     let voters = members.voter_count();
     let target_voters = members.target_voters();
     format!(
         "the new cluster has {voters} of {target_voters} voters, and opens with {}: {}",
         target_voters / 2 + 1,
-        founding_advice(node)
+        founding_advice(view)
     )
 }
 
-fn founding_advice(node: &LifecycleView<'_>) -> String {
-    let is_rival = |(_, it): &(&Contact, &NodeReport)| {
-        let is_other = it.cluster != node.cx.peers.address.cluster;
-        is_other && it.leader.is_some() && it.accepts(&node.cx.settings.token)
+fn founding_advice(view: &LifecycleView<'_>) -> String {
+    let is_rival = |(_, report): &(&Contact, &NodeReport)| {
+        let is_other = report.cluster != view.cx.peers.address.cluster;
+        is_other && report.leader.is_some() && report.accepts(&view.cx.settings.token)
     };
     let advice = format!(
         "start the other replicas, and check that they can reach this node at {:?}",
-        node.cx.own_address()
+        view.cx.own_address()
     );
-    match (node.search.answers().find(is_rival), &node.search.rejection) {
+    match (view.search.answers().find(is_rival), &view.search.rejection) {
         (Some((Contact { name, .. }, NodeReport { cluster, .. })), _) => format!(
             "cluster {cluster} of {name:?} has not opened either: if all replicas run, empty \
              the directories of one of the two clusters"
         ),
-        (None, Some((_, rejection))) => format!("{advice}; {rejection}"),
+        (None, Some(rejection)) => format!("{advice}; {}", rejection.reason),
         (None, None) => advice,
     }
 }
 
 /// Returns why a node that searches has not joined or founded a cluster.
-fn search_obstacle(node: &LifecycleView<'_>) -> String {
-    let settings = &node.cx.settings;
-    if let Some((cluster, leader)) = node.cluster_to_join() {
-        let refusal = node.search.refusal.as_ref().or(node.search.rejection.as_ref());
+fn search_obstacle(view: &LifecycleView<'_>) -> String {
+    let settings = &view.cx.settings;
+    if let Some((cluster, leader)) = view.cluster_to_join() {
+        let refusal = view.search.refusal.as_ref().or(view.search.rejection.as_ref());
         let advice = || format!("check that this node can reach it at {leader:?}");
-        let reason = refusal.map_or_else(advice, |(_, reason)| reason.clone());
+        let reason = refusal.map_or_else(advice, |denial| denial.reason.clone());
         return format!("the leader of cluster {cluster} has not accepted this node: {reason}");
     }
-    if let Some(problem) = seed_problem(node) {
+    if let Some(problem) = seed_problem(view) {
         return problem;
     }
-    let silent = node.silent_seeds();
-    let replicas = node.known_replicas().len();
+
+    let silent = view.silent_seeds();
+    let replicas = view.known_replicas().len();
     let silence = format!(
         "the seeds {silent:?} have not answered: check that they run, and that they can reach \
          this node at {:?}",
-        node.cx.own_address()
+        view.cx.own_address()
     );
     let has_data = |(contact, report): &(&Contact, &NodeReport)| {
         !report.is_empty && contact.name != settings.name
     };
-    if let Some((contact, report)) = node.search.answers().find(has_data) {
+    if let Some((contact, report)) = view.search.answers().find(has_data) {
         return match report.cluster {
             cluster if cluster.get() == 0 && !report.is_healing => {
                 format!("{:?} is creating its directory", contact.name)
@@ -221,8 +228,9 @@ fn search_obstacle(node: &LifecycleView<'_>) -> String {
             cluster => format!("cluster {cluster} has no leader: {LOST_QUORUM_REMEDY}"),
         };
     }
-    if let Some((_, (Contact { name, address }, cluster))) = &node.search.prober
-        && node.is_empty()
+
+    if let Some(Prober { contact: Contact { name, address }, cluster, .. }) = &view.search.prober
+        && view.is_empty()
         && !settings.autopilot
         && !settings.seeds.contains(address)
     {
@@ -232,23 +240,24 @@ fn search_obstacle(node: &LifecycleView<'_>) -> String {
              {cluster}: if that is the right cluster, add that address to the seeds"
         );
     }
-    if node.is_empty() && settings.seeds.is_empty() && !settings.found_if_all_empty {
+    if view.is_empty() && settings.seeds.is_empty() && !settings.found_if_all_empty {
         return "this node has no data and no seeds: set seeds to join a cluster; if the \
                 cluster is new, call found"
             .into();
     }
-    let has_heard_of_data = node.search.all_reports().any(|report| has_data(&report));
-    match (settings.found_if_all_empty && node.is_empty(), silent.is_empty()) {
+
+    let has_heard_of_data = view.search.all_reports().any(|report| has_data(&report));
+    match (settings.found_if_all_empty && view.is_empty(), silent.is_empty()) {
         (true, false) => format!("a new cluster needs all of its replicas once, and {silence}"),
         (true, true) if replicas < settings.voters => format!(
             "a new cluster needs {} replicas with different names, and has {replicas}",
             settings.voters
         ),
         (true, true) => "the replica with the lowest name has not founded the cluster".into(),
-        (false, false) if replicas == 1 || !node.is_empty() || has_heard_of_data => {
+        (false, false) if replicas == 1 || !view.is_empty() || has_heard_of_data => {
             format!("no cluster was found, and {silence}")
         }
-        (false, _) if !node.is_empty() => {
+        (false, _) if !view.is_empty() => {
             format!("no other replica has data: {LOST_QUORUM_REMEDY}")
         }
         (false, _) => "no replica that has answered has data: if the cluster is new, run \
@@ -258,10 +267,10 @@ fn search_obstacle(node: &LifecycleView<'_>) -> String {
 }
 
 /// Returns the problem if the seeds are in another cluster, or reject this node.
-fn seed_problem(node: &LifecycleView<'_>) -> Option<String> {
-    let own = node.cx.peers.address.cluster;
-    let token = &node.cx.settings.token;
-    let foreign = node.seed_answers().find_map(|(Contact { name, address }, report)| {
+fn seed_problem(view: &LifecycleView<'_>) -> Option<String> {
+    let own = view.cx.peers.address.cluster;
+    let token = &view.cx.settings.token;
+    let foreign = view.seed_answers().find_map(|(Contact { name, address }, report)| {
         let is_known = own.get() != 0 && report.knows_cluster();
         let difference = match report.cluster {
             other if is_known && other != own => format!(
@@ -278,14 +287,14 @@ fn seed_problem(node: &LifecycleView<'_>) -> Option<String> {
         };
         Some(format!("the seeds lead to another cluster: {name:?} at {address:?} {difference}"))
     });
-    foreign.or_else(|| node.search.rejection.as_ref().map(|(_, reason)| reason.clone()))
+    foreign.or_else(|| view.search.rejection.as_ref().map(|rejection| rejection.reason.clone()))
 }
 
 /// Returns the remedy if half of the voters or more have answered that their data is lost.
-fn lost_quorum(node: &LifecycleView<'_>) -> Option<String> {
-    let lost = node.search.answers().filter(|(_, it)| it.is_empty || it.is_healing);
+fn lost_quorum(view: &LifecycleView<'_>) -> Option<String> {
+    let lost = view.search.answers().filter(|(_, report)| report.is_empty || report.is_healing);
     let lost: VecSet<_> = lost.map(|(contact, _)| contact.name.as_str()).collect();
-    let voters = node.cx.peers.view.members.iter().filter(|member| member.is_voter);
+    let voters = view.cx.peers.view.members.iter().filter(|member| member.is_voter);
     let names: VecSet<_> = voters.map(|member| member.name.as_str()).collect();
     let lost: Vec<_> = names.iter().filter(|name| lost.contains(name)).collect();
     (!lost.is_empty() && lost.len() * 2 >= names.len()).then(|| {

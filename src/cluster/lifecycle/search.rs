@@ -16,7 +16,7 @@
 use std::time::Duration;
 
 use super::creation::NewMember;
-use super::founding::{self, PendingFounding};
+use super::founding::{self, FoundingDecision, PendingFounding};
 use super::view::{LifecycleView, ProbeTargets};
 use super::{Core, Stage, joining};
 use crate::base::ids::ClusterId;
@@ -32,7 +32,7 @@ use crate::cluster::replication::{Context, MemberIdentity};
 use crate::error::ErrorKind;
 use crate::state_machine::{MemberChange, Membership};
 
-/// The maximum number of reports: from each node a probe, and answers for three addresses.
+/// The maximum number of reports. Each node can send a probe, and answer at three addresses.
 pub const MAX_REPORTS: usize = 4 * MAX_LISTED_MEMBERS;
 
 /// For how many election timeouts a report or a refusal counts.
@@ -46,25 +46,54 @@ pub struct Search {
     pub(super) generation: u64,
     /// Increases whenever earlier answers must no longer count.
     round: u64,
-    /// The newest report of each node, by the address that it has answered for. `None` stands for
-    /// a probe, which any node can send.
-    pub(super) reports: VecMap<(Contact, Option<String>), (Instant, NodeReport)>,
+    /// The newest report from each source.
+    pub(super) reports: VecMap<ReportSource, ReceivedReport>,
     /// The number of nodes at each seed, if the transport has reported it.
     pub(super) seed_sizes: VecMap<String, usize>,
-    /// Why the leader has refused this node, and why a transport has.
-    pub(super) refusal: Option<(Instant, String)>,
-    pub(super) rejection: Option<(Instant, String)>,
-    /// A member that has probed this node by name, and its cluster.
-    pub(super) prober: Option<(Instant, (Contact, ClusterId))>,
+    /// Why the leader has refused to let this node join.
+    pub(super) refusal: Option<Denial>,
+    /// Why a connection of the transport was rejected.
+    pub(super) rejection: Option<Denial>,
+    pub(super) prober: Option<Prober>,
     /// Since when this member of an unopened cluster has had answers from an open one.
     pub(super) rival_seen_at: Option<Instant>,
     /// Since when there has been a refusal or a rejection without a break.
     refused_since: Option<Instant>,
     last_round_at: Instant,
     next_round_at: Instant,
-    /// When to repeat the request to join. It is soon only after an answer, to spare a slow leader.
+    /// When to repeat the request to join. The pause is short only after the leader has answered,
+    /// so that requests do not pile up at a slow leader.
     next_request_at: Instant,
     pub(super) founding: Option<PendingFounding>,
+}
+
+/// The node that has sent a report, and whether it did so in a probe or in an answer.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ReportSource {
+    pub contact: Contact,
+    /// The address for which the node has answered. `None` for a probe, which any node can send.
+    pub target: Option<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct ReceivedReport {
+    received_at: Instant,
+    pub report: NodeReport,
+}
+
+/// The reason why a leader or a transport has not accepted this node.
+#[derive(Debug)]
+pub(super) struct Denial {
+    received_at: Instant,
+    pub reason: String,
+}
+
+/// A member that has probed this node by name.
+#[derive(Debug)]
+pub(super) struct Prober {
+    probed_at: Instant,
+    pub contact: Contact,
+    pub cluster: ClusterId,
 }
 
 impl Search {
@@ -92,14 +121,16 @@ impl Search {
         self.seed.identity(self.generation)
     }
 
-    /// Forgets all answers, ignores those on their way, and asks again at the next tick.
+    /// Forgets all answers, ignores the answers in flight, and asks again at the next tick.
     pub(super) fn restart(&mut self) {
         self.round += 1;
-        self.reports.retain(|(_, target), _| target.is_none());
+        self.reports.retain(|source, _| source.target.is_none());
         self.refusal = None;
         self.next_round_at = Instant::default();
     }
 
+    /// Returns the nonce of the probes to `target`.
+    ///
     /// Each target has its own nonce, so that a node cannot answer for another address.
     fn nonce(&self, target: &str) -> u64 {
         self.seed.nonce(self.round, target)
@@ -107,38 +138,44 @@ impl Search {
 
     /// Returns the reports from probes and from answers.
     pub(super) fn all_reports(&self) -> impl Iterator<Item = (&Contact, &NodeReport)> + Clone {
-        self.reports.iter().map(|((contact, _), (_, report))| (contact, report))
+        self.reports.iter().map(|(source, received)| (&source.contact, &received.report))
     }
 
+    /// Returns only the reports from answers.
     pub(super) fn answers(&self) -> impl Iterator<Item = (&Contact, &NodeReport)> {
-        let answers = self.reports.iter().filter(|((_, target), _)| target.is_some());
-        answers.map(|((contact, _), (_, report))| (contact, report))
+        let answers = self.reports.iter().filter(|(source, _)| source.target.is_some());
+        answers.map(|(source, received)| (&source.contact, &received.report))
     }
 
     /// Returns whether a node has answered a probe to the address that it claims.
-    fn has_answered(&self, node: &Contact) -> bool {
-        self.reports.contains_key(&(node.clone(), Some(node.address.clone())))
+    fn has_answered(&self, contact: &Contact) -> bool {
+        let target = Some(contact.address.clone());
+        self.reports.contains_key(&ReportSource { contact: contact.clone(), target })
     }
 
-    /// Records a report. Returns whether it differs from the last one.
-    fn record(&mut self, key: (Contact, Option<String>), report: NodeReport, now: Instant) -> bool {
+    /// Records a report if there is room. Returns whether it was recorded, and is new or changed.
+    fn record(&mut self, source: ReportSource, report: NodeReport, now: Instant) -> bool {
         // Without the autopilot only probes name the member. That difference must not count as a
         // change, or each probe would start another round.
         let report = NodeReport { member: None, ..report };
+        let is_answer = source.target.is_some();
         // Probes may fill only half of the table, so that they cannot displace the answers.
-        let limit = if key.1.is_some() { MAX_REPORTS } else { MAX_REPORTS / 2 };
-        let is_changed = self.reports.get(&key).is_none_or(|(_, known)| *known != report);
-        let fits = self.reports.len() < limit || self.reports.contains_key(&key);
-        if fits {
+        let limit = if is_answer { MAX_REPORTS } else { MAX_REPORTS / 2 };
+        if self.reports.len() >= limit && !self.reports.contains_key(&source) {
+            return false;
+        }
+
+        let is_changed = self.reports.get(&source).is_none_or(|known| known.report != report);
+        if is_answer {
             // The node may have changed since it has answered for another address.
-            for ((contact, _), (_, known)) in self.reports.iter_mut() {
-                if key.1.is_some() && *contact == key.0 {
-                    known.clone_from(&report);
+            for (known_source, known) in self.reports.iter_mut() {
+                if known_source.contact == source.contact {
+                    known.report.clone_from(&report);
                 }
             }
-            self.reports.insert(key, (now, report));
         }
-        fits && is_changed
+        self.reports.insert(source, ReceivedReport { received_at: now, report });
+        is_changed
     }
 }
 
@@ -149,7 +186,7 @@ pub(super) enum SearchOutcome {
     Create(Box<NewMember>),
     /// Another node has proved that this member must end.
     End(ReplicaEnd),
-    /// This leader requests the change that gives another node its place.
+    /// This leader requests the change that lets another node join.
     Request(MemberChange),
 }
 
@@ -162,8 +199,8 @@ pub(super) struct SearchHandler<'a> {
 }
 
 impl<'a> SearchHandler<'a> {
-    pub(super) fn new(Core { node, search, stage, .. }: &'a mut Core) -> Self {
-        Self { cx: &mut node.cx, members: node.machine.members(), search, stage }
+    pub(super) fn new(Core { serving, search, stage, .. }: &'a mut Core) -> Self {
+        Self { cx: &mut serving.cx, members: serving.machine.members(), search, stage }
     }
 
     fn view(&self) -> LifecycleView<'_> {
@@ -190,13 +227,19 @@ impl<'a> SearchHandler<'a> {
 
     /// Returns the founder, or fails the call of `found`, once the seeds have answered.
     fn advance_founding(&mut self) -> Option<NewMember> {
-        let decision = founding::decide(&self.view())?;
-        let request = self.search.founding.take().map(|pending| pending.request);
-        if let Err(error) = decision {
-            self.cx.respond(request?.request_id, Response::Failed(error));
-            return None;
+        match founding::decide(&self.view()) {
+            FoundingDecision::Wait => None,
+            FoundingDecision::Found => {
+                let request = self.search.founding.take().map(|pending| pending.request);
+                Some(NewMember::founder(self.cx, self.search, request))
+            }
+            FoundingDecision::Refuse(error) => {
+                if let Some(pending) = self.search.founding.take() {
+                    self.cx.respond(pending.request.request_id, Response::Failed(error));
+                }
+                None
+            }
         }
-        Some(NewMember::founder(self.cx, self.search, request))
     }
 
     /// Forgets old reports, founds a cluster if that is due, and sends the probes that are due.
@@ -204,14 +247,16 @@ impl<'a> SearchHandler<'a> {
         let now = self.cx.now;
         let max_age = self.cx.settings.election * REPORT_TIMEOUTS;
         let Search { reports, refusal, rejection, prober, .. } = self.search;
-        reports.retain(|_, (at, _)| now.since(*at) < max_age);
-        refusal.take_if(|(at, _)| now.since(*at) >= max_age);
-        rejection.take_if(|(at, _)| now.since(*at) >= max_age);
-        prober.take_if(|(at, _)| now.since(*at) >= max_age);
+        reports.retain(|_, report| now.since(report.received_at) < max_age);
+        refusal.take_if(|refusal| now.since(refusal.received_at) >= max_age);
+        rejection.take_if(|rejection| now.since(rejection.received_at) >= max_age);
+        prober.take_if(|prober| now.since(prober.probed_at) >= max_age);
+
         let is_refused = refusal.is_some() || rejection.is_some();
-        self.search.refused_since = self.search.refused_since.or(Some(now)).filter(|_| is_refused);
-        self.search.rival_seen_at =
-            self.view().open_rival().map(|_| self.search.rival_seen_at.unwrap_or(now));
+        self.search.refused_since = is_refused.then_some(self.search.refused_since.unwrap_or(now));
+        let has_rival = self.view().open_rival().is_some();
+        self.search.rival_seen_at = has_rival.then_some(self.search.rival_seen_at.unwrap_or(now));
+
         if let Some(founder) = self.advance_founding() {
             return Some(SearchOutcome::Create(Box::new(founder)));
         }
@@ -224,9 +269,10 @@ impl<'a> SearchHandler<'a> {
     fn send_due_probes(&mut self) {
         let now = self.cx.now;
         let chosen = self.view().cluster_to_join();
-        // Many replicas can start at once. One that hears an open cluster has little to learn.
+        // Many replicas can start at once, so avoid needless probes. A node that has an answer from
+        // the leader of an open cluster has little to learn, and pauses as long as it may.
         let has_found = self.search.answers().any(|(contact, report)| {
-            report.is_open && chosen.as_ref().is_some_and(|(_, at)| *at == contact.address)
+            report.is_open && chosen.as_ref().is_some_and(|(_, leader)| *leader == contact.address)
         });
         let is_early = has_found && now.since(self.search.last_round_at) < self.max_pause();
         let mut targets = ProbeTargets::new();
@@ -238,7 +284,10 @@ impl<'a> SearchHandler<'a> {
             self.search.last_round_at = now;
             self.search.next_round_at = self.retry_at(self.cx.settings.election / 2);
         }
-        if let Some((_, leader)) = chosen.as_ref().filter(|_| now >= self.search.next_request_at) {
+
+        if let Some((_, leader)) = &chosen
+            && now >= self.search.next_request_at
+        {
             self.search.next_request_at = self.retry_at(self.cx.settings.election / 2);
             targets.insert(leader.clone(), None);
         }
@@ -251,13 +300,15 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
-    /// Returns the end of a pause. It lasts an eighth of the time since the first refusal.
+    /// Returns when the pause before the next probe ends.
+    ///
+    /// The pause is an eighth of the time since the first refusal, but at least `min`.
     fn retry_at(&self, min: Duration) -> Instant {
         let refused_for = self.search.refused_since.map(|at| self.cx.now.since(at));
         self.cx.now.after((refused_for.unwrap_or_default() / 8).clamp(min, self.max_pause()))
     }
 
-    /// Returns the longest pause between two probes, which a report outlives.
+    /// Returns the longest pause between two probes. It ends before a report expires.
     fn max_pause(&self) -> Duration {
         self.cx.settings.election * (REPORT_TIMEOUTS - 1)
     }
@@ -287,9 +338,10 @@ impl<'a> SearchHandler<'a> {
             }
             SearchInput::Rejected { address, reason } => {
                 let text = format!("the connection to {address:?} was rejected: {reason}");
-                // Several seeds reject in turn, and an obstacle that alternates is never logged.
-                if self.search.rejection.as_ref().is_none_or(|(_, known)| *known == text) {
-                    self.search.rejection = Some((self.cx.now, text));
+                // Keep the first rejection until it expires. Several seeds reject in turn, and an
+                // obstacle that keeps changing is never logged.
+                if self.search.rejection.as_ref().is_none_or(|known| known.reason == text) {
+                    self.search.rejection = Some(Denial { received_at: self.cx.now, reason: text });
                 }
             }
         }
@@ -302,7 +354,8 @@ impl<'a> SearchHandler<'a> {
             self.end_detours(&from);
         }
         let (answer, mut change) = joining::answer(&self.view(), &from, &probe);
-        // The transport may have verified only the name, which an invitation need not contain.
+        // The transport may have verified only the name, which an invitation need not contain. So
+        // the sender must first answer a probe to the invited address.
         if matches!(change, Some(MemberChange::Bind { .. })) && !self.search.has_answered(&from) {
             change = None;
             self.probe(Probe { target: from.address.clone(), ..Probe::default() });
@@ -320,14 +373,22 @@ impl<'a> SearchHandler<'a> {
             if !is_own_name || !probe.sender.accepts(&self.cx.settings.token) {
                 return;
             }
-            // Several members probe in turn, and an obstacle that alternates is never logged.
-            let is_first = self.search.prober.as_ref().is_none_or(|(_, (known, _))| *known == from);
+            // Keep the first prober until it expires. Several members probe in turn, and an
+            // obstacle that keeps changing is never logged.
+            let is_first = self.search.prober.as_ref().is_none_or(|known| known.contact == from);
             if is_first && !probe.sender.is_empty {
-                self.search.prober = Some((self.cx.now, (from.clone(), probe.sender.cluster)));
+                self.search.prober = Some(Prober {
+                    probed_at: self.cx.now,
+                    contact: from.clone(),
+                    cluster: probe.sender.cluster,
+                });
             }
         }
+
+        let source = ReportSource { contact: from, target: None };
+        let is_changed = self.search.record(source, probe.sender, self.cx.now);
         // A node that has just started can answer now, so do not wait for the next round.
-        if self.search.record((from, None), probe.sender, self.cx.now) {
+        if is_changed {
             self.search.next_round_at = self.cx.now;
         }
     }
@@ -338,7 +399,9 @@ impl<'a> SearchHandler<'a> {
             return None;
         }
         let cluster = sender.cluster;
-        self.search.record((from.clone(), Some(target.clone())), sender.clone(), self.cx.now);
+        let source = ReportSource { contact: from.clone(), target: Some(target.clone()) };
+        self.search.record(source, sender.clone(), self.cx.now);
+
         let chosen = self.view().cluster_to_join();
         if let Some((_, leader)) = chosen.filter(|(chosen, _)| *chosen == cluster) {
             if target == leader {
@@ -346,9 +409,10 @@ impl<'a> SearchHandler<'a> {
                 self.search.next_request_at = self.search.next_request_at.min(soon);
             }
             if let Some(reason) = refusal {
-                self.search.refusal = Some((self.cx.now, reason));
+                self.search.refusal = Some(Denial { received_at: self.cx.now, reason });
             }
-            let joiner = view.and_then(|it| NewMember::joiner(self.cx, self.search, cluster, it));
+            let joiner =
+                view.and_then(|view| NewMember::joiner(self.cx, self.search, cluster, view));
             if let Some(joiner) = joiner {
                 return Some(SearchOutcome::Create(Box::new(joiner)));
             }
@@ -394,16 +458,17 @@ impl<'a> SearchHandler<'a> {
         Some(SearchOutcome::End(end))
     }
 
-    /// Sends the messages for a silent member to the address at which it has just spoken.
+    /// Sends the messages for a silent member to the address from which it has just sent a report.
     fn learn_route(&mut self, from: &Contact, report: &NodeReport) {
-        let Some((id, (incarnation, boot))) = report.member else { return };
-        let announced = self.members.get(id).map(|it| it.boot).unwrap_or_default();
+        let Some(MemberIdentity { node: id, incarnation, boot }) = report.member else { return };
+        let announced = self.members.get(id).map(|member| member.boot).unwrap_or_default();
         let peer = self.cx.peers.by_id.get(&id);
         if self.cx.settings.autopilot
             && self.stage.is_member()
             && report.cluster == self.cx.peers.address.cluster
             && id != self.cx.identity.node
-            && peer.is_some_and(|it| it.name == from.name && it.incarnation == Some(incarnation))
+            && peer
+                .is_some_and(|peer| peer.name == from.name && peer.incarnation == Some(incarnation))
             && !boot.contradicts(announced)
             && !self.cx.is_responding(id)
         {
@@ -413,11 +478,13 @@ impl<'a> SearchHandler<'a> {
 
     /// Ends the detours to a node that has stopped being a member.
     ///
-    /// A stray copy would otherwise keep the running member silent until it can replace it.
+    /// Otherwise the messages for the running member would keep going to a stray copy. The member
+    /// would seem silent, and the copy could then replace it.
     fn end_detours(&mut self, to: &Contact) {
         for id in self.cx.peers.others() {
             let peer = &self.cx.peers.by_id[&id];
-            let has_detour = peer.detour.as_ref().is_some_and(|(_, at)| *at == to.address);
+            let has_detour =
+                peer.detour.as_ref().is_some_and(|detour| detour.address == to.address);
             if has_detour && peer.name == to.name {
                 self.cx.set_detour(id, None);
             }

@@ -49,27 +49,29 @@ impl Stage {
 
 /// Moves a node from one stage to the next.
 pub(super) struct StageHandler<'a> {
-    node: &'a mut ServingState,
+    serving: &'a mut ServingState,
     stage: &'a mut Stage,
     search: &'a mut Search,
     healing: &'a mut Healing,
 }
 
 impl<'a> StageHandler<'a> {
-    pub(super) fn new(Core { node, stage, search, healing, .. }: &'a mut Core) -> Self {
-        Self { node, stage, search, healing }
+    pub(super) fn new(Core { serving, stage, search, healing, .. }: &'a mut Core) -> Self {
+        Self { serving, stage, search, healing }
     }
 
     /// Searches or halts if the replica has found a reason to end.
     pub(super) fn drop_ended_replica(&mut self) -> Result<()> {
         let Stage::Member(replica) = self.stage else { return Ok(()) };
-        replica.admission.end.take().map_or(Ok(()), |end| self.drop_replica(end))
+        let Some(end) = replica.admission.end.take() else { return Ok(()) };
+        self.drop_replica(end)
     }
 
     fn drop_replica(&mut self, end: ReplicaEnd) -> Result<()> {
-        match self.healing.on_replica_ended(self.node, end) {
-            // A cluster that has not opened may give way to another one, and never answer again.
-            Ok(SearchCause::Removed) if !(self.stage.has_state() && self.node.cx.is_open) => {
+        match self.healing.on_replica_ended(self.serving, end) {
+            // Without the data of an open cluster, search like an empty node. A cluster that has
+            // not opened may give way to another cluster, and then never answers again.
+            Ok(SearchCause::Removed) if !(self.stage.has_state() && self.serving.cx.is_open) => {
                 self.search(self.cause_without_data())
             }
             Ok(cause) => self.search(cause),
@@ -77,9 +79,10 @@ impl<'a> StageHandler<'a> {
                 self.enter(Stage::Halted(MemberState::Removed, error))
             }
             Err(error) => {
-                let Self { node, search, stage, .. } = self;
-                let members = node.machine.members();
-                let state = LifecycleView { cx: &node.cx, members, search, stage }.member_state();
+                let Self { serving, search, stage, .. } = self;
+                let members = serving.machine.members();
+                let state =
+                    LifecycleView { cx: &serving.cx, members, search, stage }.member_state();
                 self.enter(Stage::Halted(state, error))
             }
         }
@@ -88,7 +91,7 @@ impl<'a> StageHandler<'a> {
     /// Searches for a new id, or halts if the node may not heal.
     pub(super) fn search(&mut self, cause: SearchCause) -> Result<()> {
         self.search.restart();
-        self.enter(self.healing.next_stage(self.node, self.unused_directory(cause)))
+        self.enter(self.healing.next_stage(self.serving, self.unused_directory(cause)))
     }
 
     pub(super) fn on_search_outcome(&mut self, outcome: SearchOutcome) -> Result<()> {
@@ -98,7 +101,7 @@ impl<'a> StageHandler<'a> {
             SearchOutcome::Request(change) => {
                 let Stage::Member(replica) = self.stage else { unreachable!("this node leads") };
                 let command = Command::ChangeMembers(Box::new(change));
-                replica.changes.request(&mut self.node.cx, &mut self.node.writes, &command);
+                replica.changes.request(&mut self.serving.cx, &mut self.serving.writes, &command);
                 Ok(())
             }
         }
@@ -114,7 +117,7 @@ impl<'a> StageHandler<'a> {
 
     pub(super) fn on_no_room(&mut self, reason: String) {
         let Stage::Creating(creation) = self.stage else { unreachable!("a creation runs") };
-        creation.on_no_room(&self.node.cx, reason);
+        creation.on_no_room(&self.serving.cx, reason);
     }
 
     pub(super) fn on_created(&mut self, result: Result<Box<CreatedMember>>) -> Result<()> {
@@ -125,9 +128,9 @@ impl<'a> StageHandler<'a> {
             Ok(created) => {
                 self.search.generation += 1;
                 self.search.restart();
-                creation.finish(self.node, self.healing, self.search.seed, *created)?
+                creation.finish(self.serving, self.healing, self.search.seed, *created)?
             }
-            Err(error) => creation.fail(&mut self.node.cx, error)?,
+            Err(error) => creation.fail(&mut self.serving.cx, error)?,
         };
         Ok(())
     }
@@ -138,12 +141,13 @@ impl<'a> StageHandler<'a> {
     }
 
     fn unused_directory(&self, cause: SearchCause) -> UnusedDirectory {
-        UnusedDirectory::new(cause, self.stage, self.node.cx.peers.address.cluster)
+        UnusedDirectory::new(cause, self.stage, self.serving.cx.peers.address.cluster)
     }
 
+    /// Moves to the next stage, and ends the replica if the previous stage has one.
     fn enter(&mut self, next: Stage) -> Result<()> {
         match std::mem::replace(self.stage, next) {
-            Stage::Member(replica) => replica.end(self.node),
+            Stage::Member(replica) => replica.end(self.serving),
             _ => Ok(()),
         }
     }

@@ -1,93 +1,140 @@
-//! The status of the core of a node.
+//! Builds the status of a node from the parts of its core, one group at a time.
+
+use std::time::Duration;
 
 use super::Core;
 use super::obstacle::{obstacle, pending_step};
-use crate::base::format::Format;
-use crate::base::ids::{Index, NodeId, Revision, Term};
-use crate::base::members::MemberState;
+use crate::base::ids::Index;
+use crate::base::status::{
+    CheckStatus, DiskStatus, RaftStatus, Role, Status, StoreStatus, TrafficStatus,
+};
 use crate::cluster::consensus::{RaftRole, RoleInfo};
 use crate::cluster::members::ReportedMembers;
-use crate::cluster::replication::{CoreCounters, ServingState};
+use crate::cluster::replication::ServingState;
 
-/// The status of a node at one moment.
-#[derive(Clone, Debug)]
-pub struct CoreStatus {
-    pub format: Format,
-    pub role: RaftRole,
-    pub term: Term,
-    pub leader: Option<NodeId>,
-    /// How many leaders this member has seen since it was opened.
-    pub leader_changes: u64,
-    pub commit: Index,
-    pub applied: Index,
-    pub first_index: Index,
-    pub last_index: Index,
-    pub revision: Revision,
-    pub compacted: Option<Revision>,
-    /// The revision up to which this member has garbage-collected the compacted history.
-    pub collected: Option<Revision>,
-    pub snapshot_index: Index,
-    pub snapshot_bytes: u64,
-    pub history_file_bytes: u64,
-    pub value_bytes: u64,
-    /// The number of writes whose outcome is not known yet.
-    pub pending_writes: usize,
-    pub failed_writes: u64,
-    pub counters: CoreCounters,
-    /// Whether the disk has no room for new entries.
-    pub is_disk_full: bool,
-    pub state: MemberState,
-    pub obstacle: Option<String>,
-    pub healings: u64,
-    pub divergence_alarm: bool,
-    pub checked_index: Index,
-    /// See [`Status::is_ready`](crate::Status::is_ready).
-    pub is_ready: bool,
-}
-
-impl CoreStatus {
-    pub(super) fn of(core: &Core) -> Self {
-        let ServingState { cx, machine, writes, .. } = &core.node;
-        let replica = core.stage.replica();
-        let (applied, _) = machine.applied();
-        let log = replica.map(|replica| replica.consensus.status());
-        let RoleInfo { role, term, leader } = replica.map_or(cx.role, |it| it.consensus.role());
-        let saved = replica.and_then(|replica| replica.snapshots.saved.as_ref());
-        let reader = machine.reader();
+impl Core {
+    /// Returns the status of this node, as far as the core knows it.
+    ///
+    /// The core knows nothing of threads, log files and the mailbox. The fields about them are zero
+    /// or empty here, and the node fills them in (`node/status.rs`).
+    pub fn status(&self) -> Status {
+        let ServingState { cx, machine, .. } = &self.serving;
+        let raft = self.raft_status();
+        let view = self.view();
+        let members = ReportedMembers::new(&self.serving, self.stage.replica());
         let own = machine.members().get(cx.identity.node);
-        let view = core.view();
-        let members = ReportedMembers::new(&core.node, replica);
-        Self {
+        Status {
+            name: self.name().to_owned(),
+            id: self.address().node,
+            cluster: self.address().cluster,
+            state: view.member_state(),
+            obstacle: obstacle(&view).or_else(|| pending_step(&view, &members)),
+            healings: self.healing.count,
             format: cx.format,
-            role,
-            term,
+            is_ready: self.stage.is_admitted()
+                && cx.is_open
+                && raft.leader.is_some()
+                && own.is_some_and(|own| members.has_final_role(own)),
+            halted: None,
+            raft,
+            store: self.store_status(),
+            disk: self.disk_status(),
+            checks: self.check_status(),
+            traffic: self.traffic_status(),
+        }
+    }
+
+    /// Returns the Raft role. Unlike the status, it tells a pre-candidate from a candidate.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn role(&self) -> RaftRole {
+        self.role_info().role
+    }
+
+    fn role_info(&self) -> RoleInfo {
+        self.stage.replica().map_or(self.serving.cx.role, |replica| replica.consensus.role())
+    }
+
+    /// Returns the leader and the log. Without a replica, the log is empty and ends at `applied`.
+    pub fn raft_status(&self) -> RaftStatus {
+        let RoleInfo { role, term, leader } = self.role_info();
+        let (applied, _) = self.serving.machine.applied();
+        let log = self.stage.replica().map(|replica| replica.consensus.status());
+        RaftStatus {
+            role: match role {
+                RaftRole::Leader => Role::Leader,
+                RaftRole::Follower => Role::Follower,
+                RaftRole::Candidate | RaftRole::PreCandidate => Role::Candidate,
+            },
             leader,
-            leader_changes: core.node.leader_history.changes,
+            leader_changes: self.serving.leader_history.changes,
+            term,
             commit: log.as_ref().map_or(applied, |log| log.commit),
             applied,
             first_index: log.as_ref().map_or(applied.next(), |log| log.first_index),
             last_index: log.as_ref().map_or(applied, |log| log.last_index),
+        }
+    }
+
+    fn store_status(&self) -> StoreStatus {
+        let machine = &self.serving.machine;
+        let reader = machine.reader();
+        let stats = machine.mvcc().stats();
+        StoreStatus {
             revision: reader.revision(),
             compacted: reader.compacted(),
             collected: machine.mvcc().collected(),
+            keys: stats.keys as u64,
+            versions: stats.versions as u64,
+            data_bytes: stats.bytes as u64,
+            live_bytes: stats.live_bytes as u64,
+            value_bytes: machine.mvcc().value_bytes(),
+            leases: machine.leases().iter().len() as u64,
+            // The node fills in the other fields.
+            longest_gc_step: Duration::ZERO,
+            quota_bytes: 0,
+            is_at_quota: false,
+            watchers: 0,
+        }
+    }
+
+    fn disk_status(&self) -> DiskStatus {
+        let ServingState { cx, machine, disk, .. } = &self.serving;
+        let saved = self.stage.replica().and_then(|replica| replica.snapshots.saved.as_ref());
+        DiskStatus {
+            is_full: disk.is_full(),
             snapshot_index: saved.map_or(Index::new(1), |saved| saved.metadata.index),
             snapshot_bytes: saved.map_or(0, |saved| saved.file_bytes),
             history_file_bytes: machine.mvcc().files().map_or(0, |files| files.file_bytes()),
-            value_bytes: machine.mvcc().value_bytes(),
-            pending_writes: writes.len(),
+            damages: cx.counters.repairs.damages,
+            restored_values: cx.counters.repairs.restored_values,
+            // The node fills in the other fields.
+            segments: 0,
+            log_bytes: 0,
+            syncs: 0,
+            snapshots: 0,
+        }
+    }
+
+    fn check_status(&self) -> CheckStatus {
+        let checks = self.stage.replica().map(|replica| &replica.checks);
+        CheckStatus {
+            divergence_alarm: self.serving.is_diverged()
+                || checks.is_some_and(|checks| checks.has_alarm),
+            checked_index: checks.map(|checks| checks.passed).unwrap_or_default(),
+            incomplete: self.serving.cx.counters.incomplete_checks,
+        }
+    }
+
+    fn traffic_status(&self) -> TrafficStatus {
+        let ServingState { cx, writes, .. } = &self.serving;
+        let dropped = cx.counters.dropped;
+        TrafficStatus {
+            pending_writes: writes.len() as u64,
             failed_writes: writes.failed,
-            counters: cx.counters,
-            is_disk_full: core.node.disk.is_full(),
-            state: view.member_state(),
-            obstacle: obstacle(&view).or_else(|| pending_step(&view, &members)),
-            healings: core.healing.count,
-            divergence_alarm: core.node.is_diverged()
-                || replica.is_some_and(|replica| replica.checks.has_alarm),
-            checked_index: replica.map(|replica| replica.checks.passed).unwrap_or_default(),
-            is_ready: core.stage.is_admitted()
-                && cx.is_open
-                && leader.is_some()
-                && own.is_some_and(|own| members.has_final_role(own)),
+            dropped_envelopes: dropped.malformed + dropped.invalid,
+            dropped_identities: dropped.identity,
+            // The node fills in this field.
+            dropped_overload: 0,
         }
     }
 }

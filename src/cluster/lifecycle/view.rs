@@ -9,7 +9,7 @@ use crate::base::ids::ClusterId;
 use crate::base::members::MemberState;
 use crate::base::vec_map::{VecMap, VecSet};
 use crate::cluster::members::{Contact, NodeReport};
-use crate::cluster::replication::{Context, MemberIdentity};
+use crate::cluster::replication::Context;
 use crate::state_machine::Membership;
 
 /// For how many election timeouts a new cluster waits for an open one to elect a leader.
@@ -64,10 +64,9 @@ impl LifecycleView<'_> {
     }
 
     pub(super) fn own_report(&self) -> NodeReport {
-        let MemberIdentity { node, incarnation, boot } = self.cx.identity;
         let leader = self.cx.role.leader.filter(|_| self.stage.is_admitted());
         let address_of = |id| match self.cx.peers.by_id.get(&id) {
-            _ if id == node => Some(self.cx.own_address().to_owned()),
+            _ if id == self.cx.identity.node => Some(self.cx.own_address().to_owned()),
             peer => peer.map(|peer| peer.route().to_owned()),
         };
         NodeReport {
@@ -77,25 +76,27 @@ impl LifecycleView<'_> {
             cluster: self.cx.peers.address.cluster,
             is_open: self.cx.is_open,
             leader: leader.filter(|_| self.cx.has_contact()).and_then(address_of),
-            member: self.stage.is_member().then_some((node, (incarnation, boot))),
+            member: self.stage.is_member().then_some(self.cx.identity),
             never_votes: !self.cx.settings.may_vote,
         }
     }
 
-    /// Returns the addresses to probe: without a leader, those of all members and the seeds.
+    /// Returns the addresses to probe.
     ///
-    /// The leader probes the silent members.
+    /// A node that hears no leader of an open cluster, or is not admitted, probes all members and
+    /// the seeds. The leader probes the silent members.
     pub(super) fn search_targets(&self) -> ProbeTargets {
         let is_settled = self.cx.is_open && self.cx.has_contact() && self.stage.is_admitted();
         let is_silent = |id| self.cx.is_leader() && !self.cx.is_responding(id);
-        let others = self.cx.peers.view.members.iter().filter(|it| it.id != self.cx.identity.node);
+        let others =
+            self.cx.peers.view.members.iter().filter(|member| member.id != self.cx.identity.node);
         let members = others.filter(|member| !is_settled || is_silent(member.id));
         let mut targets: ProbeTargets =
-            members.map(|it| (it.address.clone(), Some(it.name.clone()))).collect();
+            members.map(|member| (member.address.clone(), Some(member.name.clone()))).collect();
         if !is_settled {
             // Without the autopilot, a stranger must not choose the cluster of this node.
             let prober = self.search.prober.as_ref().filter(|_| self.cx.settings.autopilot);
-            let prober = prober.map(|(_, (contact, _))| &contact.address);
+            let prober = prober.map(|prober| &prober.contact.address);
             let seeds = self.cx.settings.seeds.iter().chain(prober);
             targets.extend(seeds.map(|address| (address.clone(), None)));
         }
@@ -107,15 +108,17 @@ impl LifecycleView<'_> {
     pub(super) fn seed_answers(&self) -> impl Iterator<Item = (&Contact, &NodeReport)> {
         let is_seed = |target: &String| self.cx.settings.seeds.contains(target);
         let reports = self.search.reports.iter();
-        let answers = reports.filter(move |((_, target), _)| target.as_ref().is_some_and(is_seed));
-        answers.map(|((contact, _), (_, report))| (contact, report))
+        let answers =
+            reports.filter(move |(source, _)| source.target.as_ref().is_some_and(is_seed));
+        answers.map(|(source, received)| (&source.contact, &received.report))
     }
 
     /// Returns a member of an open cluster that has answered this member of an unopened one.
     pub(super) fn open_rival(&self) -> Option<(&Contact, &NodeReport)> {
         let own = self.cx.peers.address.cluster;
         let token = &self.cx.settings.token;
-        let is_rival = |it: &NodeReport| it.is_open && it.cluster != own && it.accepts(token);
+        let is_rival =
+            |report: &NodeReport| report.is_open && report.cluster != own && report.accepts(token);
         let is_founding = self.has_own_state() && !self.cx.is_open;
         self.search.answers().find(|(_, report)| is_founding && is_rival(report))
     }
@@ -123,7 +126,8 @@ impl LifecycleView<'_> {
     /// Returns a member of an open cluster, if this new cluster must wait for its election.
     ///
     /// Two members that were restored from a backup could otherwise open a second cluster while
-    /// the others elect a new leader. The wait ends, because a restore also follows a lost quorum.
+    /// the others elect a new leader. The wait is limited, because the open cluster may have lost
+    /// its quorum, which is a common reason for a restore.
     pub(super) fn awaited_cluster(&self) -> Option<(&Contact, &NodeReport)> {
         let wait = self.cx.settings.election * ELECTION_WAIT_TIMEOUTS;
         let is_recent = self.cx.now.since(self.search.rival_seen_at?) < wait;
@@ -134,18 +138,18 @@ impl LifecycleView<'_> {
     pub(super) fn silent_seeds(&self) -> Vec<&str> {
         let Search { reports, seed_sizes, .. } = &self.search;
         let is_silent = |seed: &&String| {
-            let answers = reports.keys().filter(|(_, target)| target.as_ref() == Some(seed));
+            let answers = reports.keys().filter(|source| source.target.as_ref() == Some(seed));
             *seed != self.cx.own_address() && answers.count() < *seed_sizes.get(*seed).unwrap_or(&1)
         };
         self.cx.settings.seeds.iter().filter(is_silent).map(String::as_str).collect()
     }
 
-    /// Returns the cluster that this node asks for a place, and the address of its leader.
+    /// Returns the cluster that this node asks to join, and the address of its leader.
     pub(super) fn cluster_to_join(&self) -> Option<(ClusterId, String)> {
         let own = self.cx.peers.address.cluster;
         let is_alone = || {
             let members = self.members;
-            members.iter().filter(|it| it.incarnation.is_some()).count() == 1
+            members.iter().filter(|member| member.incarnation.is_some()).count() == 1
                 && members.pending().is_none()
         };
         let may_join = |report: &NodeReport| match self.stage {
@@ -155,19 +159,27 @@ impl LifecycleView<'_> {
             Stage::Searching(_) => report.cluster == own,
             _ => !self.cx.is_open && (report.is_open || (report.cluster < own && is_alone())),
         };
+
         // A member that has probed this node counts only if no seed leads to another cluster.
-        let has_cluster =
-            |it: &&NodeReport| it.knows_cluster() && it.accepts(&self.cx.settings.token);
+        let has_cluster = |report: &&NodeReport| {
+            report.knows_cluster() && report.accepts(&self.cx.settings.token)
+        };
         let of_seeds = self.seed_answers().map(|(_, report)| report).filter(has_cluster);
         let of_seeds: Vec<_> = of_seeds.map(|report| report.cluster).collect();
         let is_eligible = |id| of_seeds.is_empty() || of_seeds.contains(&id);
         let reports = self.search.answers().map(|(_, report)| report);
         let best = reports
-            .filter(|it| it.leader.is_some() && may_join(it) && is_eligible(it.cluster))
+            .filter(|report| {
+                report.leader.is_some() && may_join(report) && is_eligible(report.cluster)
+            })
             .max_by_key(|report| (report.is_open, Reverse(report.cluster)))?;
-        let has_place = best.cluster == own && self.stage.is_member();
+
+        let is_joined = best.cluster == own && self.stage.is_member();
         let is_busy = self.search.founding.is_some() || !self.may_search();
-        Some((best.cluster, best.leader.clone()?)).filter(|_| !has_place && !is_busy)
+        if is_joined || is_busy {
+            return None;
+        }
+        Some((best.cluster, best.leader.clone()?))
     }
 
     /// Returns the names of this node and of the possible voters that it has heard of.
@@ -176,7 +188,7 @@ impl LifecycleView<'_> {
         let others = self
             .search
             .all_reports()
-            .filter(|(_, it)| it.accepts(&settings.token) && !it.never_votes);
+            .filter(|(_, report)| report.accepts(&settings.token) && !report.never_votes);
         others.map(|(contact, _)| contact.name.as_str()).chain([settings.name.as_str()]).collect()
     }
 }

@@ -8,8 +8,9 @@
 //! | the newest boot that it has announced | a copy from before that boot |
 //! | the last committed entry that it has acknowledged | a copy from within that boot |
 //!
-//! The node is admitted when the leader has confirmed it, or half of the voters. It needs that many
-//! for an election anyway, so the check costs no availability. Later replies still count.
+//! The node is admitted when the leader has confirmed it, or when it and the members that have
+//! confirmed it are half of the voters. An election needs that many voters anyway, so the check
+//! costs no availability. A reply that arrives after the admission can still end the replica.
 
 use super::hello::Verdict;
 use crate::base::ids::NodeId;
@@ -42,11 +43,12 @@ pub enum ReplicaEnd {
 /// The progress of this node's admission. See the module documentation.
 #[derive(Debug)]
 pub struct Admission {
-    /// The members that have confirmed this one, until they are enough.
+    /// The members that have confirmed this node so far. `None` after the admission.
     confirmed: Option<VecSet<NodeId>>,
     pub(super) last_hello_at: Instant,
     /// Whether the write that announces this boot is pending.
     is_announcing: bool,
+    /// Why the replica must end. The core drops the replica when it finds a reason here.
     pub end: Option<ReplicaEnd>,
 }
 
@@ -74,7 +76,7 @@ impl Admission {
         let is_present = |id| id == cx.identity.node || confirmed.contains(&id);
         let voters = cx.peers.view.members.iter().filter(|member| member.is_voter);
         let count = voters.clone().count();
-        let present = voters.filter(|it| is_present(it.id)).count();
+        let present = voters.filter(|voter| is_present(voter.id)).count();
         // Half and not a majority: two of the four voters of a joint configuration can be a quorum.
         if present > 0 && present * 2 >= count && (present == count || !confirmed.is_empty()) {
             self.admit(consensus);

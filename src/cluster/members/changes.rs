@@ -1,8 +1,8 @@
 //! The leader carries out the pending change of the members, or refuses it.
 //!
 //! `state_machine/members/change.rs` describes the entries of a change. The leader proposes each of
-//! them only after it has applied the one before, and an entry of its own term. It therefore always
-//! decides on the current state.
+//! them only after it has applied the previous entry of the change, and an entry of its own term.
+//! The leader therefore always decides on the current state.
 //!
 //! A member counts as reachable if it has acknowledged the entry with the request. Older signs of
 //! life would not do: the member may have stopped just before the request.
@@ -15,8 +15,8 @@ use crate::base::ids::{Index, NodeId};
 use crate::base::time::Instant;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::io::Response;
-use crate::cluster::replication::Replica;
-use crate::cluster::replication::{Context, ServingState};
+use crate::cluster::replication::peers::TrialRoute;
+use crate::cluster::replication::{Context, Replica, ServingState};
 use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{
     Command, CommandResponse, MemberChange, MemberRejection, PendingChange, StateMachine,
@@ -32,8 +32,9 @@ pub struct ChangeCoordinator {
     seed: SecretSeed,
     /// Whether a request of this node itself is pending.
     is_requesting: bool,
-    /// The pause after the last request, and its end.
+    /// The pause after the last request.
     pause: Duration,
+    /// When that pause ends.
     retry_at: Instant,
     attempt: Option<ChangeAttempt>,
 }
@@ -60,13 +61,19 @@ struct AddressTrial {
 
 impl ChangeCoordinator {
     pub fn new(seed: SecretSeed) -> Self {
-        let (pause, retry_at) = Default::default();
-        Self { seed, is_requesting: false, pause, retry_at, attempt: None }
+        Self {
+            seed,
+            is_requesting: false,
+            pause: Duration::ZERO,
+            retry_at: Instant::default(),
+            attempt: None,
+        }
     }
 
-    /// Requests a change or a raise for this leader, unless its last request is still pending.
+    /// Requests a change of the members or a raise of the format on behalf of this leader.
     ///
-    /// The leader therefore accepts no node during its raise.
+    /// Does nothing while the last request is pending, or during the pause after a refusal. The
+    /// leader therefore accepts no new node while it raises the format.
     pub fn request(&mut self, cx: &mut Context, writes: &mut PendingWrites, command: &Command) {
         if self.is_requesting || cx.now < self.retry_at {
             return;
@@ -91,13 +98,19 @@ impl ChangeCoordinator {
         self.retry_at = cx.now.after(self.pause);
     }
 
+    /// Ends the current attempt. A member with a new address on trial gets its old address back.
     pub fn end_attempt(&mut self, cx: &mut Context) {
-        if self.attempt.take().is_some() && cx.peers.trial.take().is_some() {
+        if self.attempt.is_none() {
+            return;
+        }
+        self.attempt = None;
+        if cx.peers.trial.is_some() {
+            cx.peers.trial = None;
             cx.publish_peers();
         }
     }
 
-    /// Handles the reply of a member, with its bound incarnation, to a hello of `round`.
+    /// Handles a reply to a hello of `round`. The caller has checked the incarnation of `from`.
     pub(super) fn on_reply(&mut self, from: NodeId, round: u64) {
         if let Some(trial) = self.attempt.as_mut().and_then(|attempt| attempt.trial.as_mut()) {
             trial.has_replied |= trial.member == from && round >= trial.round;
@@ -126,8 +139,8 @@ pub struct ChangeHandler<'a> {
 }
 
 impl<'a> ChangeHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, .. } = serving;
         let Replica { consensus, changes, .. } = replica;
         Self { cx, machine, consensus, changes }
     }
@@ -135,21 +148,28 @@ impl<'a> ChangeHandler<'a> {
     /// Takes the next step of the pending change, if this member leads.
     pub fn advance(&mut self) {
         let pending = self.machine.members().pending().filter(|_| self.cx.is_leader());
-        let Some(pending) = pending.cloned() else { return self.changes.end_attempt(self.cx) };
+        let Some(pending) = pending.cloned() else {
+            self.changes.end_attempt(self.cx);
+            return;
+        };
         let requested_at = pending.requested_at;
-        if self.changes.attempt.as_ref().is_some_and(|it| it.requested_at != requested_at) {
+        if self.changes.attempt.as_ref().is_some_and(|attempt| attempt.requested_at != requested_at)
+        {
             self.changes.end_attempt(self.cx);
         }
         let deadline = self.cx.now.after(self.cx.settings.election * CHANGE_TIMEOUTS);
         let first = ChangeAttempt { requested_at, deadline, proposed: requested_at, trial: None };
         let attempt = self.changes.attempt.get_or_insert(first);
+
         let (applied, term) = self.machine.applied();
         // Consensus leaves a joint configuration by itself.
         let is_joint = !self.machine.conf().voters_outgoing.is_empty();
         if applied < attempt.proposed || term != self.cx.role.term || is_joint {
             return;
         }
-        // The only voter must not give up after its successor has become the second one.
+
+        // The deadline no longer applies once a promoted member votes. The only voter, for example,
+        // must not give up after its successor has become the second voter.
         let has_begun =
             pending.change.promoted().iter().any(|id| self.machine.conf().is_voter(*id));
         let is_late = self.cx.now >= attempt.deadline && !has_begun;
@@ -162,25 +182,34 @@ impl<'a> ChangeHandler<'a> {
                 name: self.cx.peers.name(pending.member),
                 address,
             }),
-            ChangeAction::TryAddress(address) => return self.try_address(pending.member, address),
+            ChangeAction::TryAddress(address) => {
+                self.try_address(pending.member, address);
+                return;
+            }
             ChangeAction::HandOver(_) | ChangeAction::Configure if is_late => {
                 Some(MemberRejection::TimedOut)
             }
-            ChangeAction::HandOver(to) => return drop(self.consensus.transfer_leadership(to)),
+            ChangeAction::HandOver(to) => {
+                // If the transfer cannot start, a later call tries again until the deadline.
+                let _ = self.consensus.transfer_leadership(to);
+                return;
+            }
             ChangeAction::Configure => {
-                let is_proposed = self.consensus.propose_conf_change(&pending.steps).is_ok();
-                return self.on_step_proposed(is_proposed);
+                let result = self.consensus.propose_conf_change(&pending.steps);
+                self.on_step_proposed(result.is_ok());
+                return;
             }
         };
+
         let secret = self.changes.seed.number(Purpose::Secret, requested_at.get());
         let finish = Command::FinishChange { requested_at, refusal: refusal.map(Box::new), secret };
-        let is_proposed = self.consensus.propose(vec![self.cx.encode_once(&finish)]).is_ok();
-        self.on_step_proposed(is_proposed);
+        let result = self.consensus.propose(vec![self.cx.encode_once(&finish)]);
+        self.on_step_proposed(result.is_ok());
     }
 
     /// Records the index of a proposed entry. If the log has rejected it, a later call tries again.
     fn on_step_proposed(&mut self, is_proposed: bool) {
-        if let Some(attempt) = self.changes.attempt.as_mut().filter(|_| is_proposed) {
+        if is_proposed && let Some(attempt) = &mut self.changes.attempt {
             attempt.proposed = self.consensus.last_index();
         }
     }
@@ -190,13 +219,15 @@ impl<'a> ChangeHandler<'a> {
         if pending.is_configured || trial.is_some_and(|trial| trial.has_replied) {
             return ChangeAction::Finish;
         }
+
         let own = self.cx.identity.node;
         let conf = self.machine.conf();
         let subject = pending.member;
         let is_reachable = |id: &NodeId| self.consensus.acknowledged(*id).0 >= pending.requested_at;
         let mut voters = pending.voters(conf);
         let quorum = voters.len() / 2 + 1;
-        // While the leader tries a new address, it does not reach the member at the old one.
+        // The quorum must hold without a member that stops. That applies to a move too: while the
+        // leader tries the new address, it does not reach the member at the old address.
         if matches!(pending.change, MemberChange::CheckStop { .. } | MemberChange::Move { .. }) {
             voters.retain(|id| *id != subject);
         }
@@ -205,21 +236,24 @@ impl<'a> ChangeHandler<'a> {
                 self.cx.peers.name(subject),
             ));
         }
+
         if let Some(&id) = pending.change.promoted().iter().find(|id| !is_reachable(id)) {
             return self.await_learner(pending, id);
         }
         let (reachable, missing): (Vec<_>, Vec<_>) = voters.iter().copied().partition(is_reachable);
         if reachable.len() < quorum {
-            let hoped_for = missing.iter().filter(|id| !self.cx.peers.is_lost(**id)).count();
+            let may_still_respond =
+                missing.iter().filter(|id| !self.cx.peers.is_lost(**id)).count();
             let names = missing.into_iter().map(|id| self.cx.peers.name(id));
             let reason = MemberRejection::NoQuorum(names.collect());
-            let is_hopeless = reachable.len() + hoped_for < quorum;
+            let is_hopeless = reachable.len() + may_still_respond < quorum;
             return if is_hopeless {
                 ChangeAction::Refuse(reason)
             } else {
                 ChangeAction::Wait(reason)
             };
         }
+
         match &pending.change {
             MemberChange::CheckStop { .. } => ChangeAction::Finish,
             _ if !voters.contains(&own) => {
@@ -234,7 +268,7 @@ impl<'a> ChangeHandler<'a> {
         }
     }
 
-    /// Waits for a learner, unless it has fallen silent and the leader can choose another one.
+    /// Waits for a learner to catch up, unless it is silent and the leader can choose another one.
     fn await_learner(&self, pending: &PendingChange, id: NodeId) -> ChangeAction {
         let reason = MemberRejection::NotCaughtUp(self.cx.peers.name(id));
         let absence = self.cx.peers.by_id.get(&id).map(|peer| peer.absence);
@@ -258,7 +292,7 @@ impl<'a> ChangeHandler<'a> {
                 let round = self.cx.peers.trial_count;
                 attempt.trial =
                     Some(AddressTrial { member, round, last_hello_at: now, has_replied: false });
-                self.cx.peers.trial = Some((member, address));
+                self.cx.peers.trial = Some(TrialRoute { member, address });
                 self.cx.publish_peers();
             }
         }

@@ -16,9 +16,8 @@ use crate::base::vec_map::VecMap;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
 use crate::cluster::members::autopilot::{Autopilot, AutopilotSettings, MemberObservation};
-use crate::cluster::replication::Replica;
 use crate::cluster::replication::disk::{DiskRoom, DiskState, peer_room};
-use crate::cluster::replication::{Context, ServingState};
+use crate::cluster::replication::{Context, Replica, ServingState};
 use crate::requests::PendingWrites;
 use crate::state_machine::{Command, Member, Membership, StateMachine};
 
@@ -31,24 +30,33 @@ const MAX_PROMOTION_LAG: u64 = 1_024;
 /// How long the failures of a member count after its last one.
 const FAILURE_MEMORY: Duration = Duration::from_secs(3_600);
 
-/// The health of the members, as far as this one knows it.
+/// The health of the members, as far as this member knows it.
 #[derive(Debug, Default)]
 pub struct MemberHealth {
     /// The last report of any leader, including this member.
     last_report: ProgressReport,
+    /// See [`Autopilot::awaits_other_cluster`].
     awaits_other_cluster: bool,
     next_report_at: Instant,
-    /// The version of the list at the last tick of this leader, and the first tick that had it.
-    reported: (Index, Instant),
+    /// The version of the member list at the last tick of this leader.
+    reported_version: Index,
+    /// The time of the first tick that saw this version.
+    reported_since: Instant,
     /// The voters at the last tick.
     voters: Vec<NodeId>,
-    /// How often each member has lost its vote by silence, and when it last has.
-    failures: VecMap<NodeId, (u32, Instant)>,
+    failures: VecMap<NodeId, Failures>,
     learners: VecMap<NodeId, LearnerRound>,
-    /// When this member first saw each unused invitation, by member and index.
+    /// When this member first saw each unused invitation, by its member and its log index.
     invitations: VecMap<(NodeId, Index), Instant>,
     /// The number of voters that was last compared with the setting.
     compared_voters: usize,
+}
+
+/// How often a member has lost its vote because it was silent.
+#[derive(Debug, Default)]
+struct Failures {
+    count: u32,
+    last_at: Instant,
 }
 
 /// The progress of a learner, in rounds (Ongaro's dissertation, section 4.2.1).
@@ -58,12 +66,14 @@ pub struct MemberHealth {
 /// never be met under a high load.
 #[derive(Debug)]
 struct LearnerRound {
+    /// The commit index at the start of the round.
     target: Index,
     began: Instant,
     /// Since when all rounds have been short.
     keeps_up_since: Option<Instant>,
     /// What the learner had acknowledged at the start of the round.
     acknowledged: Index,
+    /// When the first round began.
     measured_since: Instant,
 }
 
@@ -75,14 +85,19 @@ impl LearnerRound {
 
     fn update(&mut self, cx: &Context, id: NodeId, acknowledged: Index, commit: Index) {
         let is_short = cx.is_responding(id) && cx.now.since(self.began) < cx.settings.election;
-        self.keeps_up_since = self.keeps_up_since.filter(|_| is_short);
+        if !is_short {
+            self.keeps_up_since = None;
+        }
         // A learner without a snapshot, or with a hanging disk, responds but acknowledges nothing.
+        // So a lag is allowed only for a learner that has made progress in this round.
         let max_lag = if acknowledged > self.acknowledged { MAX_PROMOTION_LAG } else { 0 };
         if self.target.get().saturating_sub(acknowledged.get()) <= max_lag {
             self.target = commit;
             self.began = cx.now;
             self.acknowledged = acknowledged;
-            self.keeps_up_since = self.keeps_up_since.or(is_short.then_some(cx.now));
+            if is_short {
+                self.keeps_up_since.get_or_insert(cx.now);
+            }
         }
     }
 }
@@ -95,18 +110,17 @@ impl MemberHealth {
 
     /// Returns whether this leader has had a tick to tell the others about the current list.
     pub fn has_reported(&self, cx: &Context, members: &Membership) -> bool {
-        let (version, since) = self.reported;
-        version == members.version() && cx.now.since(since) >= cx.settings.tick
+        self.reported_version == members.version()
+            && cx.now.since(self.reported_since) >= cx.settings.tick
     }
 
     /// Warns if the cluster has another number of voters than the setting of this node.
     pub fn compare_target_voters(&mut self, cx: &Context, members: &Membership) {
         let voters = members.target_voters();
         let setting = cx.settings.voters;
-        if std::mem::replace(&mut self.compared_voters, voters) != voters
-            && ![0, setting].contains(&voters)
-            && cx.settings.autopilot
-        {
+        let is_changed = self.compared_voters != voters;
+        self.compared_voters = voters;
+        if is_changed && voters != 0 && voters != setting && cx.settings.autopilot {
             cx.report(move |cluster, member| {
                 tracing::warn!(
                     %cluster, member, voters, setting,
@@ -130,7 +144,7 @@ impl MemberHealth {
                 is_unmeasured: round.is_none_or(|round| age(round.measured_since) < election)
                     && peer.absence < election,
                 is_disk_full: peer_room(cx, id) < DiskRoom::Data,
-                failures: self.failures.get(&id).map_or(0, |(count, _)| *count),
+                failures: self.failures.get(&id).map_or(0, |failures| failures.count),
                 invited_for: self.invitations.get(&(id, invited_at)).copied().map(age),
             };
             Some((id, observation))
@@ -201,8 +215,8 @@ pub struct HealthHandler<'a> {
 }
 
 impl<'a> HealthHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, disk, writes, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, disk, writes, .. } = serving;
         let Replica { consensus, health, changes, admission, .. } = replica;
         Self { cx, machine, disk, writes, consensus, health, changes, admission }
     }
@@ -229,11 +243,13 @@ impl<'a> HealthHandler<'a> {
         if let Some(raise) = due_raise(self.cx, self.machine) {
             self.changes.request(self.cx, self.writes, &raise);
         }
+
         // New standbys and closing voters wait for a report about the current list.
         let members = self.machine.members();
-        let is_new = self.health.reported.0 != members.version();
+        let is_new = self.health.reported_version != members.version();
         if is_new {
-            self.health.reported = (members.version(), self.cx.now);
+            self.health.reported_version = members.version();
+            self.health.reported_since = self.cx.now;
         }
         let is_awaited = is_new && members.iter().any(|member| member.is_standby);
         if (is_awaited || self.cx.now >= self.health.next_report_at) && members.len() > 1 {
@@ -243,11 +259,13 @@ impl<'a> HealthHandler<'a> {
             let Self { cx, consensus, disk, health, .. } = self;
             health.last_report = health.report(cx, members, consensus, disk);
             let report = EnvelopeBody::Progress(health.last_report.clone());
-            self.cx.peers.others().into_iter().for_each(|id| self.cx.send(id, &report));
+            for id in self.cx.peers.others() {
+                self.cx.send(id, &report);
+            }
         }
     }
 
-    /// Counts how long the other members have been silent, and reports changes.
+    /// Counts how long the other members have been silent, and logs each loss and return.
     fn count_silent_ticks(&mut self) {
         let settings = &self.cx.settings;
         let ticks = settings.election.as_nanos() / settings.tick.as_nanos().max(1);
@@ -257,7 +275,8 @@ impl<'a> HealthHandler<'a> {
             if let Some(known) = self.cx.peers.by_id.get_mut(&peer.id) {
                 known.absence = known.absence.saturating_add(tick);
             }
-            if !self.cx.peers.count_tick(peer.id, peer.is_active, max_silent) {
+            let has_changed = self.cx.peers.count_tick(peer.id, peer.is_active, max_silent);
+            if !has_changed {
                 continue;
             }
             let is_lost = self.cx.peers.is_lost(peer.id);
@@ -292,23 +311,30 @@ impl<'a> HealthHandler<'a> {
         let Self { cx, health, machine, .. } = self;
         let members = machine.members();
         let is_recent = |at| cx.now.since(at) < FAILURE_MEMORY;
-        health.failures.retain(|id, (_, at)| members.get(*id).is_some() && is_recent(*at));
+        health
+            .failures
+            .retain(|id, failures| members.get(*id).is_some() && is_recent(failures.last_at));
         for member in health.voters.iter().filter_map(|id| members.get(*id)) {
             let peer = cx.peers.by_id.get(&member.id);
-            let is_silent = peer.is_some_and(|it| it.is_lost || it.absence >= cx.settings.election);
+            let is_silent =
+                peer.is_some_and(|peer| peer.is_lost || peer.absence >= cx.settings.election);
             if member.is_standby && member.candidacy.is_willing() && is_silent {
-                let (count, at) = health.failures.get_or_insert_with(member.id, Default::default);
-                *count = count.saturating_add(1);
-                *at = cx.now;
+                let failures = health.failures.get_or_default(member.id);
+                failures.count = failures.count.saturating_add(1);
+                failures.last_at = cx.now;
             }
         }
-        health.voters = members.iter().filter(|it| !it.learner).map(|it| it.id).collect();
+        health.voters =
+            members.iter().filter(|member| !member.learner).map(|member| member.id).collect();
     }
 
-    /// Starts the clock of new invitations. All members do, so that a new leader continues it.
+    /// Records when each unused invitation was first seen.
+    ///
+    /// All members do this, so that a new leader knows the age of the invitations.
     fn note_invitations(&mut self) {
         // The invitations of a founder never expire, because a late replica cannot ask for another.
-        let is_unused = |it: &&Member| it.incarnation.is_none() && it.invited_at.get() > 0;
+        let is_unused =
+            |member: &&Member| member.incarnation.is_none() && member.invited_at.get() > 0;
         let unused = self.machine.members().iter().filter(is_unused);
         let seen = |member: &Member| {
             let key = (member.id, member.invited_at);
@@ -317,6 +343,7 @@ impl<'a> HealthHandler<'a> {
         self.health.invitations = unused.map(seen).collect();
     }
 
+    /// Adopts the report of the leader, and ends the replica if its log lacks acknowledged entries.
     pub fn on_progress(&mut self, from: NodeId, report: ProgressReport) {
         if self.cx.role.leader != Some(from) {
             return;

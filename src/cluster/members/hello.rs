@@ -25,8 +25,7 @@ use crate::base::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, fits};
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::{Envelope, EnvelopeBody};
-use crate::cluster::replication::Replica;
-use crate::cluster::replication::{Context, ServingState};
+use crate::cluster::replication::{Context, Replica, ServingState};
 use crate::state_machine::StateMachine;
 
 /// The introduction of a node. The envelope contains its id and its incarnation.
@@ -36,15 +35,16 @@ use crate::state_machine::StateMachine;
 pub struct Hello {
     pub name: String,
     pub address: String,
-    /// Whether `address` is from its configuration, and its boot is not announced yet.
+    /// Whether `address` is from the sender's configuration, and the boot is not announced yet.
     pub claims_address: bool,
     pub boot: BootId,
-    /// A number that the reply repeats. It proves that the reply is not older than the number.
+    /// A number that the reply repeats. It shows which trial of an address a reply belongs to.
     pub round: u64,
-    /// Whether it has a state of the cluster.
+    /// Whether the sender has a state of the cluster.
     pub has_state: bool,
-    /// The format of that state, and those that its program supports.
+    /// The format of that state.
     pub format: Format,
+    /// The formats that the program of the sender supports.
     pub formats: FormatRange,
     pub wants_reply: bool,
     pub view: ClusterView,
@@ -76,7 +76,8 @@ impl_encode!(struct HelloReply { boot, round, verdict });
 pub enum Verdict {
     /// The member cannot tell yet.
     Unknown,
-    /// The node is the member, if its log contains the entry that the member has acknowledged.
+    /// The node is the member that it claims to be, provided that its log contains the entry
+    /// `acknowledged`, which that member has acknowledged earlier.
     Welcome { acknowledged: (Index, Term), is_from_leader: bool },
     /// The data directory has been opened more often than the node knows.
     Outdated,
@@ -110,8 +111,8 @@ pub struct HelloHandler<'a> {
 }
 
 impl<'a> HelloHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, .. } = serving;
         let Replica { consensus, admission, changes, .. } = replica;
         Self { cx, machine, consensus, admission, changes }
     }
@@ -126,7 +127,8 @@ impl<'a> HelloHandler<'a> {
             return;
         }
         if is_urgent || !self.cx.has_contact() {
-            return self.greet_all();
+            self.greet_all();
+            return;
         }
         for id in self.cx.peers.others() {
             if self.cx.peers.is_lost(id) {
@@ -138,9 +140,12 @@ impl<'a> HelloHandler<'a> {
 
     pub fn greet_all(&mut self) {
         self.admission.last_hello_at = self.cx.now;
-        self.cx.peers.others().into_iter().for_each(|id| greet(self.cx, self.consensus, id));
+        for id in self.cx.peers.others() {
+            greet(self.cx, self.consensus, id);
+        }
     }
 
+    /// Learns from a hello as far as its sender can be trusted, and replies if the sender asks.
     pub fn on_hello(&mut self, envelope: &Envelope, mut hello: Hello) {
         let from = envelope.from;
         let incarnation = envelope.from_incarnation;
@@ -151,11 +156,17 @@ impl<'a> HelloHandler<'a> {
         let is_verified =
             verify_sender(self.cx, self.machine.members(), from, &hello, reply.is_some());
         let reply = reply.filter(|_| is_verified);
+
+        // Only the rejection of a stranger has no incarnation.
         if incarnation == Incarnation::default() {
-            let rejection = reply.filter(|reply| reply.verdict.is_rejection());
-            rejection.into_iter().for_each(|it| self.on_reply(from, &it));
+            if let Some(reply) = reply
+                && reply.verdict.is_rejection()
+            {
+                self.on_reply(from, &reply);
+            }
             return;
         }
+
         let is_genuine = is_verified || self.cx.peers.is_genuine_offer(&hello.view);
         let bound = self.cx.peers.by_id.get(&from).and_then(|peer| peer.incarnation);
         if bound.is_some_and(|bound| bound != incarnation) {
@@ -163,6 +174,7 @@ impl<'a> HelloHandler<'a> {
             self.cx.counters.dropped.identity += 1;
             return;
         }
+
         if is_genuine && self.is_overtaken_by(&hello) {
             self.admission.end(ReplicaEnd::Outdated);
         } else if is_genuine {
@@ -174,6 +186,7 @@ impl<'a> HelloHandler<'a> {
                 self.on_reply(from, &reply);
             }
         }
+
         if hello.wants_reply && !self.admission.has_ended() {
             // Ask back at once, so that two nodes that start together need no second interval.
             let asks_back = !is_reply && !self.admission.is_admitted();
@@ -190,7 +203,8 @@ impl<'a> HelloHandler<'a> {
         let verdict = self.verdict(from, hello);
         let Hello { boot, round, .. } = *hello;
         if !is_verified {
-            // If the view of the stranger has made it a member, its next hello is verified.
+            // Do not reject a sender that has just become a member through the view in its hello.
+            // Its next hello is verified.
             if verdict.is_rejection() && !self.cx.peers.is_member(from) {
                 let reply = HelloReply { boot, round, verdict };
                 reject_stranger(self.cx, self.machine.members(), from, hello, reply);
@@ -219,15 +233,16 @@ impl<'a> HelloHandler<'a> {
             && hello.view.members.iter().any(|member| is_unknown(member.id))
     }
 
-    /// Adopts the view of a hello if it is newer, and the address that it claims.
+    /// Adopts the view in a hello if that view is newer, and the address that the sender claims.
     fn learn_from(&mut self, from: NodeId, hello: &Hello) {
-        // A member that hears its leader learns of all changes from it. Another member may have
-        // adopted the view of a removed one.
+        // A member that hears its leader accepts views only from the leader, because another member
+        // may have adopted the view of a removed member.
         if self.cx.role.leader == Some(from) || !self.cx.has_contact() {
             self.cx.peers.adopt(&hello.view);
         }
         self.cx.update_peers(self.machine.members());
-        let announced = self.machine.members().get(from).map(|it| it.boot).unwrap_or_default();
+        let announced =
+            self.machine.members().get(from).map(|member| member.boot).unwrap_or_default();
         if !hello.boot.contradicts(announced) {
             let is_moving = hello.claims_address && hello.boot != announced;
             self.cx.set_detour(from, is_moving.then_some(&hello.address));
@@ -239,7 +254,7 @@ impl<'a> HelloHandler<'a> {
         if members.is_removed(id) {
             return Verdict::Removed { may_return: members.may_return(id) };
         }
-        let is_outdated = members.get(id).is_some_and(|it| hello.boot.contradicts(it.boot));
+        let is_outdated = members.get(id).is_some_and(|member| hello.boot.contradicts(member.boot));
         note_acknowledged(self.cx, self.consensus);
         match self.cx.peers.by_id.get(&id).filter(|peer| peer.incarnation.is_some()) {
             None => Verdict::Unknown,
@@ -266,8 +281,9 @@ fn send_hello(
 ) {
     let settings = &cx.settings;
     let claimed = settings.address.as_ref().filter(|_| !cx.is_announced);
-    // The address of another member may lead to the one on trial. Its reply must not count.
-    let is_beside_trial = cx.peers.trial.as_ref().is_some_and(|(tried, _)| *tried != to);
+    // The address of another member may lead to the member whose new address is on trial. A reply
+    // to such a hello must not count for the trial, so the hello has round 0.
+    let is_beside_trial = cx.peers.trial.as_ref().is_some_and(|trial| trial.member != to);
     let hello = Hello {
         name: settings.name.clone(),
         address: cx.own_address().to_owned(),

@@ -6,8 +6,9 @@
 //! | `plan.rs` | the identity and the first state of a new member |
 //! | `hello.rs` | members introduce themselves, and say what they know about each other |
 //! | `strangers.rs` | what the hellos of a node that is not a member can achieve |
-//! | `admission.rs` | what this node concludes from these responses |
-//! | `health.rs` | the leader observes all members for the policy in `cluster/members/autopilot/` |
+//! | `admission.rs` | what this node concludes from the replies to its hellos |
+//! | `health.rs` | the leader observes all members |
+//! | `autopilot/` | the policy that derives changes of the members from these observations |
 //! | `report.rs` | the leader reports its observations; whether a member is ready, or may close |
 //! | `changes.rs` | the leader carries out or refuses a requested change |
 //! | `upgrade.rs` | the leader raises the format, and this node follows it or halts |

@@ -11,7 +11,9 @@ use crate::cluster::io::{RequestId, SnapshotFile};
 use crate::cluster::replication::{MemberIdentity, ReplicaSettings};
 use crate::state_machine::{Genesis, Member, StateMachine};
 
-/// The random number of a boot, from which the node derives all others. It never leaves the node.
+/// The random number of a boot, from which the node derives all its other random numbers.
+///
+/// The seed never leaves the node.
 #[derive(Clone, Copy, Debug)]
 pub struct SecretSeed(pub u64);
 
@@ -71,14 +73,14 @@ pub struct MemberPlan {
     pub old_files: OldFiles,
 }
 
-/// What happens to the files in the directory first.
+/// What happens to the existing files of a directory before the new member is created in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OldFiles {
-    /// There are none.
+    /// The directory has no files.
     None,
-    /// They are of a member that has never had a state, and are deleted.
+    /// The files are of a member that has never had a state, and are deleted.
     Discard,
-    /// They are renamed. `is_fault` tells whether they are damaged, diverged or an old copy.
+    /// The files are renamed. `is_fault` says whether they are damaged, diverged or an old copy.
     SetAside { cluster: ClusterId, is_fault: bool },
 }
 
@@ -102,9 +104,13 @@ impl MemberPlan {
             incarnation: Some(identity.incarnation),
             ..Member::default()
         };
+
         // Without the autopilot, the other replicas can join only with invitations.
-        let others: VecSet<_> =
-            settings.seeds.iter().filter(|it| !settings.autopilot && *it != address).collect();
+        let others: VecSet<_> = settings
+            .seeds
+            .iter()
+            .filter(|other| !settings.autopilot && *other != address)
+            .collect();
         let invited = (0..).zip(others).take(MAX_MEMBERS - 1).map(|(number, address)| Member {
             id: NodeId::new(seed.number(Purpose::InvitedSeed, number)),
             address: address.clone(),
@@ -112,6 +118,7 @@ impl MemberPlan {
             ..Member::default()
         });
         let invited: Vec<_> = invited.collect();
+
         let mut learners: Vec<_> = invited.iter().map(|member| member.id).collect();
         learners.sort_unstable();
         let conf = ConfState { voters: vec![founder.id], learners, ..ConfState::default() };

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! The transport proves the name or the address of each sender. An answer goes to that address, so
-//! a node that is not reachable there never learns of a cluster. It repeats the nonce of the probe,
-//! so only a node that was asked at an address can answer for it.
+//! a node that is not reachable there never learns of a cluster. The answer repeats the nonce of
+//! the probe, so only a node that was asked at an address can answer for it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sha1_smol::Sha1;
@@ -18,10 +18,11 @@ use crate::base::codec::{ByteReader, Encode, checksum, decode_all, impl_encode};
 use crate::base::format::FormatRange;
 use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId};
 use crate::base::members::{ClusterView, MAX_LISTED_MEMBERS, MAX_SECRETS, fits};
+use crate::cluster::replication::MemberIdentity;
 use crate::config::MIN_MESSAGE_BYTES;
 use crate::error::{Error, Result};
 
-/// The first byte in all formats. A checksum of the rest follows.
+/// The first byte of each search message, in all formats. A checksum of the rest follows.
 const MAGIC: u8 = 1;
 const HEADER_BYTES: usize = 5;
 
@@ -67,18 +68,18 @@ pub enum SearchMessage {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
     pub token: String,
-    /// Whether it has no data of any cluster, not even damaged data.
+    /// Whether the node has no data of any cluster, not even damaged data.
     pub is_empty: bool,
-    /// Whether it has data that it cannot use.
+    /// Whether the node has data that it cannot use.
     pub is_healing: bool,
     /// The cluster of its data, or 0 if it does not know one.
     pub cluster: ClusterId,
     pub is_open: bool,
     /// The address of its leader, if it hears from one.
     pub leader: Option<String>,
-    /// The member that it runs. An answer contains this only with the autopilot.
-    pub member: Option<(NodeId, (Incarnation, BootId))>,
-    /// Whether it is set never to vote, and so does not count for a new cluster.
+    /// The member that the node runs. An answer contains this only with the autopilot.
+    pub member: Option<MemberIdentity>,
+    /// Whether the node is set never to vote, and so does not count for a new cluster.
     pub never_votes: bool,
 }
 
@@ -93,28 +94,30 @@ pub struct Probe {
     pub join: Option<JoinRequest>,
 }
 
-/// Asks the leader of `cluster` for a place, for the directory that the sender will then create.
+/// Asks the leader of `cluster` to add a member, whose directory the sender will then create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
     pub cluster: ClusterId,
     /// The sender keeps this id, unless it is in use or an invitation has another one.
     pub id: NodeId,
     pub incarnation: Incarnation,
-    /// The formats that its program supports.
+    /// The formats that the sender's program supports.
     pub formats: FormatRange,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// Those of the probe.
+    /// The nonce of the probe.
     pub nonce: u64,
+    /// The target of the probe.
     pub target: String,
     pub sender: NodeReport,
     /// The members. A join is accepted if they contain its incarnation.
     pub view: Option<ClusterView>,
     /// Why the leader does not accept the join now.
     pub refusal: Option<String>,
-    /// If the prober must end, a [`removal_proof`] or an [`outdated_proof`] with each secret.
+    /// Empty unless the member that has sent the probe must end. It then contains a
+    /// [`removal_proof`] or an [`outdated_proof`] for each secret of the cluster.
     pub proofs: Vec<u64>,
 }
 
@@ -161,7 +164,8 @@ impl SearchMessage {
     fn is_valid(&self) -> bool {
         match self {
             Self::Probe(Probe { target, expected_name, sender, join, .. }) => {
-                let is_complete = |it: JoinRequest| it.id.get() != 0 && it.incarnation.get() != 0;
+                let is_complete =
+                    |join: JoinRequest| join.id.get() != 0 && join.incarnation.get() != 0;
                 fits(expected_name.as_deref().unwrap_or_default(), target)
                     && sender.is_valid()
                     && join.is_none_or(is_complete)
@@ -192,7 +196,9 @@ pub fn outdated_proof(secret: u64, id: NodeId, boot: BootId) -> u64 {
 /// Returns a number that does not reveal the input. It is never 0.
 pub(super) fn hash(numbers: &[u64], text: &str) -> u64 {
     let mut hasher = Sha1::new();
-    numbers.iter().for_each(|number| hasher.update(&number.to_le_bytes()));
+    for number in numbers {
+        hasher.update(&number.to_le_bytes());
+    }
     hasher.update(text.as_bytes());
     let hash = hasher.digest().bytes();
     u64::from_le_bytes(*hash.first_chunk().expect("the hash has 20 bytes")).max(1)

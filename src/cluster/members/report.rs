@@ -9,8 +9,7 @@ use crate::base::members::{
 };
 use crate::base::vec_map::VecMap;
 use crate::cluster::members::autopilot::STALL_TIMEOUTS;
-use crate::cluster::replication::Replica;
-use crate::cluster::replication::{Context, ServingState};
+use crate::cluster::replication::{Context, Replica, ServingState};
 use crate::state_machine::{Member, MemberChange, Membership};
 
 /// The measurements of the leader.
@@ -25,11 +24,13 @@ pub struct ProgressReport {
 pub(super) struct MemberProgress {
     /// The last committed entry that the member has acknowledged, to any leader.
     pub(super) acknowledged: (Index, Term),
+    /// The number of committed entries that the member has not acknowledged, if that is known.
     pub(super) lag: Option<u64>,
     /// The time since its last envelope, in nanoseconds.
     pub(super) silence: Option<u64>,
     pub(super) promotion_delay: Option<PromotionDelay>,
-    /// See [`PeerInfo::absence`](super::super::peers::PeerInfo::absence). In nanoseconds.
+    /// See [`PeerInfo::absence`](crate::cluster::replication::peers::PeerInfo::absence).
+    /// In nanoseconds.
     pub(super) absence: u64,
     pub(super) is_disk_full: bool,
 }
@@ -53,10 +54,11 @@ pub struct ReportedMembers<'a> {
 }
 
 impl<'a> ReportedMembers<'a> {
-    pub fn new(node: &'a ServingState, replica: Option<&Replica>) -> Self {
-        let cx = &node.cx;
-        let members = node.machine.members();
-        let report = replica.map(|it| it.health.report(cx, members, &it.consensus, &node.disk));
+    pub fn new(serving: &'a ServingState, replica: Option<&Replica>) -> Self {
+        let cx = &serving.cx;
+        let members = serving.machine.members();
+        let report = replica
+            .map(|replica| replica.health.report(cx, members, &replica.consensus, &serving.disk));
         Self { cx, members, report: report.unwrap_or_default() }
     }
 
@@ -74,7 +76,7 @@ impl<'a> ReportedMembers<'a> {
         let progress = self.report.members.get(&member.id);
         let received_at = self.cx.leader_heard_at.filter(|_| !self.cx.is_leader());
         let age = received_at.map(|at| self.cx.now.since(at)).unwrap_or_default();
-        let silence = progress.and_then(|it| it.silence).map(Duration::from_nanos);
+        let silence = progress.and_then(|progress| progress.silence).map(Duration::from_nanos);
         MemberInfo {
             id: member.id,
             name: member.name.clone(),
@@ -90,10 +92,10 @@ impl<'a> ReportedMembers<'a> {
             version: Some(member.version.clone()).filter(|version| !version.is_empty()),
             formats: member.formats,
             replaces: member.replaces,
-            lag: progress.and_then(|it| it.lag),
+            lag: progress.and_then(|progress| progress.lag),
             last_heard: silence.map(|silence| silence.saturating_add(age)),
             promotion_delay: self.promotion_delay(member),
-            is_disk_full: progress.is_some_and(|it| it.is_disk_full),
+            is_disk_full: progress.is_some_and(|progress| progress.is_disk_full),
         }
     }
 
@@ -103,7 +105,7 @@ impl<'a> ReportedMembers<'a> {
             _ if !member.learner => None,
             _ if member.incarnation.is_none() => Some(PromotionDelay::NotStarted),
             _ if !self.cx.has_contact() => Some(PromotionDelay::Unreachable),
-            // The report may be older than the role.
+            // The report may be from before this member became a learner.
             None if member.stays_learner => Some(PromotionDelay::Manual),
             reported => reported.or(Some(PromotionDelay::Stabilizing)),
         }
@@ -121,8 +123,8 @@ impl<'a> ReportedMembers<'a> {
 
     /// Returns whether this member must go on running, although its node is closing.
     ///
-    /// A voter waits while the leader can relieve it, and until a move of votes is complete. A
-    /// learner waits until the leader can no longer choose it.
+    /// A voter waits while the leader can move its vote to a standby, and until a move of votes is
+    /// complete. A learner waits until the leader can no longer choose it as a voter.
     pub fn delays_close(&self) -> bool {
         let Self { cx, members, .. } = self;
         let own = members.get(cx.identity.node).filter(|_| cx.settings.autopilot && cx.is_open);
@@ -134,13 +136,15 @@ impl<'a> ReportedMembers<'a> {
             let has_standby = members.iter().any(|other| self.can_take_vote(other));
             return moving.is_some() || is_surplus || has_standby;
         }
-        let is_moved =
-            |it: &MemberChange| it.promoted().contains(&own.id) || it.demoted().contains(&own.id);
+        let is_moved = |change: &MemberChange| {
+            change.promoted().contains(&own.id) || change.demoted().contains(&own.id)
+        };
         moving.is_some_and(is_moved) || (own.is_candidate() && cx.has_contact())
     }
 
     fn can_take_vote(&self, member: &Member) -> bool {
-        // A deployment takes a standby that stalls for ready, and goes on closing voters.
+        // A standby that is silent only briefly still counts. A deployment considers such a standby
+        // ready, and continues to close voters.
         let max_absence = self.cx.settings.election * STALL_TIMEOUTS;
         let is_fit = self.report.members.get(&member.id).is_some_and(|progress| {
             !progress.is_disk_full && Duration::from_nanos(progress.absence) < max_absence

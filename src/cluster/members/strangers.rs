@@ -26,8 +26,9 @@ use crate::transport::Peer;
 
 /// Returns whether the sender of a hello is a member, or has the name and address of one.
 ///
-/// If a stranger claims the latter, this asks the transport to verify its later hellos.
-/// `knows_boot` is true if the hello names this node's boot id, which it sends only to members.
+/// If a stranger claims the name and address of a member, this function lists the stranger, so that
+/// the transport verifies its later hellos.
+/// `knows_boot` is true if the hello names this node's boot id, which only members receive.
 pub(super) fn verify_sender(
     cx: &mut Context,
     members: &Membership,
@@ -47,7 +48,7 @@ pub(super) fn verify_sender(
     }
     let peers = &cx.peers;
     let listed = peers.by_id.get(&from);
-    listed.is_some_and(|it| it.is_at(&hello.name, &hello.address)) && peers.is_verified(from)
+    listed.is_some_and(|peer| peer.is_at(&hello.name, &hello.address)) && peers.is_verified(from)
 }
 
 /// Tells a stranger why it is rejected, and nothing about the cluster or this node.
@@ -70,9 +71,10 @@ pub(super) fn reject_stranger(
     cx.send_anonymously(to, &EnvelopeBody::Hello(Box::new(rejection)));
 }
 
-/// Returns false if the id may belong to a member that has joined while this one was down.
+/// Returns whether this node may list `id` as a stranger.
 ///
-/// The transport would reject that member while the id is listed with the name of a stranger.
+/// It may not if the id can belong to a member that has joined while this node was down. The
+/// transport would reject that member while the id is listed with the name of a stranger.
 fn may_list(cx: &Context, members: &Membership, id: NodeId) -> bool {
     members.is_empty() || members.is_removed(id) || cx.has_contact()
 }

@@ -12,6 +12,7 @@
 use super::hello::Hello;
 use crate::base::ids::NodeId;
 use crate::cluster::replication::context::Context;
+use crate::cluster::replication::peers::LastHello;
 use crate::error::Result;
 use crate::state_machine::{Command, Member, StateMachine};
 
@@ -35,22 +36,22 @@ pub(super) fn due_raise(cx: &Context, machine: &StateMachine) -> Option<Command>
     is_due.then_some(Command::RaiseFormat { format })
 }
 
-/// Returns whether a member has recently sent a hello from a boot after the one with `count`.
+/// Returns whether a member has recently sent a hello from a boot whose count exceeds `count`.
 fn has_later_boot(cx: &Context, id: NodeId, count: u32) -> bool {
     let hello = cx.peers.by_id.get(&id).and_then(|peer| peer.last_hello);
-    hello.is_some_and(|(at, boot)| {
+    hello.is_some_and(|LastHello { received_at: at, boot_count: boot }| {
         boot > count && cx.now.since(at) < cx.settings.election * RESTART_TIMEOUTS
     })
 }
 
-/// Learns the format from the hello of a member, whose state may be newer than the own one.
+/// Learns the format from the hello of a member, whose state may be newer than this node's.
 ///
 /// A member that hears its leader believes no other member. Fails if the format is not supported.
 pub(super) fn learn_format(cx: &mut Context, from: NodeId, hello: &Hello) -> Result<()> {
     if !has_later_boot(cx, from, hello.boot.count)
         && let Some(peer) = cx.peers.by_id.get_mut(&from)
     {
-        peer.last_hello = Some((cx.now, hello.boot.count));
+        peer.last_hello = Some(LastHello { received_at: cx.now, boot_count: hello.boot.count });
     }
     let Hello { format, formats, has_state, .. } = *hello;
     let is_trusted = !cx.has_contact() || cx.role.leader == Some(from);

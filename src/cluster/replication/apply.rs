@@ -42,7 +42,7 @@ const COPIED_BYTES_PER_KEY: usize = 256;
 /// The committed entries that are not applied yet, and the progress of this iteration.
 #[derive(Debug, Default)]
 pub struct ApplyQueue {
-    /// Each entry, with the configuration that it starts. The log in memory contains them too.
+    /// Each entry, with the configuration that it starts, if any. The log in memory has them too.
     committed: VecDeque<(Entry, Option<ConfState>)>,
     /// The number of entries at the front whose keys are prefetched.
     prefetched: usize,
@@ -90,10 +90,13 @@ impl ApplyQueue {
     /// Returns whether the entries have more than `max` bytes.
     pub fn exceeds(&self, max: u64) -> bool {
         let mut bytes = 0;
-        self.committed.iter().any(|(entry, _)| {
+        for (entry, _) in &self.committed {
             bytes += entry.log_bytes();
-            bytes > max
-        })
+            if bytes > max {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns the next entry, unless this iteration has done enough work.
@@ -120,13 +123,20 @@ impl ApplyQueue {
 #[derive(Default)]
 pub struct ApplyOutcome {
     pub has_changed_members: bool,
-    /// The write of this node that the entry has completed, and its deadline.
-    pub completed: Option<((WriteOwner, Response), Instant)>,
+    pub completed: Option<CompletedWrite>,
     /// Whether the entry has ended a command from a snapshot. Only its recorded response is valid.
     pub has_ended_restored_command: bool,
     /// The write of a client whose kept response lacks values.
     pub incomplete: Option<ClientWrite>,
     pub starts_state_check: bool,
+}
+
+/// A write of this node that an entry has completed.
+pub struct CompletedWrite {
+    pub owner: WriteOwner,
+    pub response: Response,
+    /// The deadline of the write. It also limits the read of values that the response lacks.
+    pub deadline: Instant,
 }
 
 /// Changes the state machine, and updates the components that depend on its state.
@@ -142,8 +152,8 @@ pub struct ApplyHandler<'a> {
 }
 
 impl<'a> ApplyHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, writes, leases, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, writes, leases, .. } = serving;
         let Replica { apply_queue, snapshots, client_responses, lease_clock, .. } = replica;
         Self { cx, machine, writes, leases, apply_queue, snapshots, client_responses, lease_clock }
     }
@@ -176,27 +186,16 @@ impl<'a> ApplyHandler<'a> {
         let copied = usize::try_from(self.machine.mvcc().written_value_bytes() - value_bytes);
         self.apply_queue.examined +=
             self.machine.examined_keys() + copied.unwrap_or(usize::MAX) / COPIED_BYTES_PER_KEY;
+
         let has_changed_members = applied.response == CommandResponse::Announced
             || self.machine.members().version() != version;
         self.on_response(entry.term, previous, &applied.response);
         let incomplete = self.exchange_client_response(entry, &mut applied);
+
         let has_ended_restored_command =
             self.apply_queue.is_command_restored && self.machine.unfinished_since().is_none();
-        let origin = applied.origin.filter(|_| !has_ended_restored_command);
         let completed =
-            origin.filter(|origin| self.cx.identity.has_made(origin)).and_then(|origin| {
-                let deadline = self.writes.deadline(origin.sequence)?;
-                let (owner, mut response) =
-                    self.writes.on_applied(self.cx.now, origin.sequence, applied.response)?;
-                // The member would read all values from the disk, and then refuse to send them.
-                let max_bytes = self.cx.settings.max_request_bytes;
-                if applied.client.is_some()
-                    && let Err(cause) = check_response_size(response.whole_bytes(), max_bytes)
-                {
-                    response = Response::Failed(response_lost(cause));
-                }
-                Some(((owner, response), deadline))
-            });
+            if has_ended_restored_command { None } else { self.take_own_write(applied) };
         let starts_state_check = Command::encoded_checks_state(&entry.data);
         Ok(ApplyOutcome {
             has_changed_members,
@@ -205,6 +204,23 @@ impl<'a> ApplyHandler<'a> {
             incomplete,
             starts_state_check,
         })
+    }
+
+    /// Removes and returns the pending write of this node that an entry has completed, if any.
+    fn take_own_write(&mut self, applied: AppliedEntry) -> Option<CompletedWrite> {
+        let origin = applied.origin.filter(|origin| self.cx.identity.has_made(origin))?;
+        let deadline = self.writes.deadline(origin.sequence)?;
+        let (owner, mut response) =
+            self.writes.on_applied(self.cx.now, origin.sequence, applied.response)?;
+        // Fail a response that is too large for a client now. Otherwise the member would read all
+        // its values from the disk, and then refuse to send them.
+        let max_bytes = self.cx.settings.max_request_bytes;
+        if applied.client.is_some()
+            && let Err(cause) = check_response_size(response.whole_bytes(), max_bytes)
+        {
+            response = Response::Failed(response_lost(cause));
+        }
+        Some(CompletedWrite { owner, response, deadline })
     }
 
     /// Keeps the response to the write of a client, or replaces a repeat with the kept response.
@@ -255,8 +271,8 @@ impl<'a> ApplyHandler<'a> {
             CommandResponse::Revoked { lease, .. } => std::slice::from_ref(lease),
             _ => return,
         };
-        // A repeated revocation returns the response of the first one. Since then, the id may have
-        // been granted to another lease, which must not end.
+        // A repeated revocation returns the response of the first revocation. Since then, the id
+        // may have been granted to another lease, which must not end.
         let is_gone = |id: &&LeaseId| self.machine.leases().get(**id).is_none();
         for id in ended.iter().filter(is_gone) {
             self.leases.on_lease_ended(self.cx, *id);
@@ -267,13 +283,13 @@ impl<'a> ApplyHandler<'a> {
     pub fn on_leases_replaced(&mut self) {
         self.lease_clock.on_state_replaced(self.cx.now);
         // A lease with the same id but another grant index is a different lease.
-        let grant_index = |lease| self.machine.leases().get(lease).map(|it| it.granted_at);
+        let grant_index = |lease| self.machine.leases().get(lease).map(|stored| stored.granted_at);
         let is_gone =
             |lease: &ManagedLease| grant_index(lease.lease()) != Some(lease.id().grant_index);
         self.leases.end_where(self.cx, is_gone);
     }
 
-    /// Replaces the state with that of an installed snapshot.
+    /// Replaces the state with the state of an installed snapshot.
     pub fn replace_state(&mut self, machine: StateMachine) {
         // The snapshot already includes these entries.
         self.apply_queue.clear();
@@ -283,7 +299,7 @@ impl<'a> ApplyHandler<'a> {
         self.cx.push(Output::DropState(old));
     }
 
-    /// Removes and returns the pending writes that the replaced state contains.
+    /// Removes and returns the pending writes whose responses the state has recorded.
     pub fn take_recorded_writes(&mut self) -> Vec<(WriteOwner, Response)> {
         let machine = &*self.machine;
         let identity = self.cx.identity;

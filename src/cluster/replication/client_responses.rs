@@ -1,9 +1,10 @@
 //! The whole responses to the latest writes of clients.
 //!
 //! The dedup window of a client records no keys and values, because it is replicated state. But a
-//! client that loses its connection still needs the item that it took from a queue, or the reads of
-//! its transaction. It may repeat the write on any member, so each member keeps these responses in
-//! memory. If a member lacks one, the client receives only the recorded part.
+//! client that loses its connection still needs the job that it has claimed, the previous values of
+//! its keys, or the reads of its transaction. The client may repeat the write on any member, so
+//! each member keeps these responses in memory. If a member lacks a response, the client receives
+//! only the recorded part.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +23,10 @@ const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// How long a response is kept if its client sends no further write.
 const MAX_AGE: Duration = Duration::from_secs(600);
 
-/// The memory that a response takes in addition to its encoding, and each of its keys.
+/// The memory that a response takes in addition to its data.
 const OVERHEAD_BYTES: usize = 256;
+
+/// The additional memory for each key in a response.
 const KEY_OVERHEAD_BYTES: usize = 96;
 
 /// The responses that clients may still ask for. See the module documentation.
@@ -39,18 +42,22 @@ pub struct ClientResponses {
 
 #[derive(Debug)]
 struct KeptResponse {
-    /// Its keys are copies, because each would keep a whole page of records. Some can be stubs.
+    /// The response, with copies of its records. Some of them can be stubs.
+    ///
+    /// Each original record would keep a whole page of records in memory.
     response: CommandResponse,
     /// The allocated size, with the overhead.
     bytes: usize,
+    /// The index of the entry that completed the write.
     completed_by: Index,
     kept_at: Instant,
 }
 
 impl ClientResponses {
-    /// Discards the responses below the watermark of a write, and keeps its own if it has data.
+    /// Keeps the response to a write if it has data, and discards the acknowledged responses.
     ///
-    /// `index` is the entry with this response. Returns the number of bytes that were copied.
+    /// The client has acknowledged the responses below the watermark of the write. `index` is the
+    /// entry with this response. Returns the number of bytes that were copied.
     pub fn on_applied(
         &mut self,
         now: Instant,
@@ -62,6 +69,7 @@ impl ClientResponses {
         while let Some((&key, _)) = self.by_write.range(acknowledged.clone()).next() {
             self.remove(key);
         }
+
         let has_data = matches!(
             response,
             CommandResponse::Put { .. }
@@ -70,11 +78,20 @@ impl ClientResponses {
                 | CommandResponse::Txn(_)
                 | CommandResponse::Claimed { job: Some(_), .. }
         );
-        let size = (write.returns_data && has_data).then(|| response.data_bytes());
-        let Some(size) = size.filter(|size| *size <= MAX_RESPONSE_BYTES) else { return 0 };
+        if !write.returns_data || !has_data {
+            return 0;
+        }
+        let size = response.data_bytes();
+        if size > MAX_RESPONSE_BYTES {
+            return 0;
+        }
+
         let mut response = response.clone();
         let mut bytes = size + OVERHEAD_BYTES;
-        response.for_each_kv(&mut |kv| (*kv, bytes) = (kv.detached(), bytes + KEY_OVERHEAD_BYTES));
+        response.for_each_kv(&mut |kv| {
+            *kv = kv.detached();
+            bytes += KEY_OVERHEAD_BYTES;
+        });
         self.remove_oldest_while(|all_bytes, _| all_bytes + bytes > MAX_CLIENT_RESPONSES_BYTES);
         let kept = KeptResponse { response, bytes, completed_by: index, kept_at: now };
         let key = (write.origin, write.sequence);
@@ -85,7 +102,7 @@ impl ClientResponses {
         size
     }
 
-    /// Replaces a response by the same one with the values that it lacked, if it is still kept.
+    /// Replaces a kept response with its complete form, after the missing values were read.
     pub fn replace(&mut self, write: &ClientWrite, response: CommandResponse) {
         if let Some(kept) = self.by_write.get_mut(&(write.origin, write.sequence)) {
             kept.response = response;

@@ -7,10 +7,11 @@ use bytes::Bytes;
 
 use super::inbound::DroppedEnvelopes;
 use super::log_cache::KEPT_QUEUE_ITEMS;
-use super::peers::Peers;
+use super::peers::{Detour, Peers};
 use super::repair::RepairCounts;
 use super::settings::ReplicaSettings;
 use crate::base::application_code::log_event;
+use crate::base::codec::impl_encode;
 use crate::base::format::Format;
 use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId, Term};
 use crate::base::time::Instant;
@@ -22,17 +23,19 @@ use crate::requests::ManagedLease;
 use crate::requests::{AgentContext, AgentEvent, AgentSettings, Deadlines};
 use crate::state_machine::{Command, Membership, Origin, StateMachine, set_header};
 
-/// For how many election timeouts after a hello its address is used instead of the recorded one.
+/// For how many election timeouts the address in a hello replaces the recorded address.
 const DETOUR_TIMEOUTS: u32 = 3;
 
 /// The identity that this node adds to each of its writes.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberIdentity {
     pub node: NodeId,
     pub incarnation: Incarnation,
     /// Sequence numbers restart with each boot.
     pub boot: BootId,
 }
+
+impl_encode!(struct MemberIdentity { node, incarnation, boot });
 
 impl MemberIdentity {
     pub(super) fn origin(&self, sequence: u64, watermark: u64) -> Origin {
@@ -48,7 +51,7 @@ impl MemberIdentity {
     /// Returns the seed for the ids of read rounds, which confirm the leader before reads.
     ///
     /// The seed differs between members and between boots of one member, so messages of an earlier
-    /// boot's read rounds never match those of the current boot.
+    /// boot's read rounds never match the rounds of the current boot.
     pub fn read_round_seed(&self) -> u64 {
         self.incarnation.get().wrapping_add(self.boot.get().wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
@@ -110,15 +113,15 @@ pub struct Context {
     pub leader_heard_at: Option<Instant>,
     /// The address of this member in the last list that contained it.
     pub recorded_address: String,
-    /// Whether the log has this boot of this member.
+    /// Whether the log contains the announcement of this boot.
     pub is_announced: bool,
     /// Whether the node is closing, and so must not become a new member.
     pub is_closing: bool,
     /// The work that the next iteration must do.
     pub due: DueWork,
-    /// Whether the state of this member is that of a cluster that accepts requests.
+    /// Whether the cluster accepts requests, according to the state of this member.
     pub is_open: bool,
-    /// The format of the state of this member. Without a state, the oldest one that it supports.
+    /// The format of the state of this member. Without a state, the oldest supported format.
     pub format: Format,
     pub counters: CoreCounters,
     /// Why this member takes no part in the cluster yet, for the errors of expired requests.
@@ -154,7 +157,7 @@ impl Context {
         }
     }
 
-    /// Returns the context of the next member of this node. Only the fields named here continue.
+    /// Returns the context of the next member of this node. Most fields start afresh.
     pub fn for_new_member(&mut self, identity: MemberIdentity, peers: Peers) -> Self {
         Self {
             is_closing: self.is_closing,
@@ -169,7 +172,7 @@ impl Context {
         self.role.role == RaftRole::Leader
     }
 
-    /// Returns whether a state is that of this member, and not of a former member of this node.
+    /// Returns whether a state belongs to this member, and not to a former member of this node.
     pub fn owns(&self, machine: &StateMachine) -> bool {
         machine.members().get(self.identity.node).is_some()
     }
@@ -202,27 +205,29 @@ impl Context {
         last_heard.is_some_and(|at| self.now.since(at) < self.settings.election)
     }
 
-    /// Sends the messages for a member to another address for a while, or to its own again.
+    /// Sends the messages for a member to another address for a while. `None` ends the detour.
     ///
-    /// A member that moves repeats its hellos until the log has its address. If it stops before,
-    /// the detour expires.
+    /// A member that moves repeats its hellos until the log has its address. If the member stops
+    /// before that, the detour expires.
     pub fn set_detour(&mut self, id: NodeId, address: Option<&String>) {
         let until = self.now.after(self.settings.election * DETOUR_TIMEOUTS);
         if self.peers.is_member(id)
             && let Some(peer) = self.peers.by_id.get_mut(&id)
         {
-            peer.detour = address.filter(|it| **it != peer.address).map(|it| (until, it.clone()));
+            let other_address = address.filter(|address| **address != peer.address);
+            peer.detour = other_address.map(|address| Detour { address: address.clone(), until });
             self.publish_peers();
         }
     }
 
-    /// Adopts the current members, and passes the other ones to the transport.
+    /// Adopts the current members, and passes the list of the other members to the transport.
     pub fn update_peers(&mut self, members: &Membership) {
         self.peers.update(members);
         let MemberIdentity { node, boot, .. } = self.identity;
-        // A copy of the directory that has taken over runs at an address of its own.
+        // If a copy of the directory has taken over this member, the recorded address is that of
+        // the copy. This node must not adopt it.
         let is_superseded = members.get(node).is_some_and(|own| boot.contradicts(own.boot));
-        if let Some(own) = self.peers.by_id.get(&node).filter(|_| !is_superseded) {
+        if !is_superseded && let Some(own) = self.peers.by_id.get(&node) {
             self.recorded_address.clone_from(&own.address);
         }
         self.publish_peers();
@@ -317,7 +322,9 @@ impl AgentContext for Context {
             (None, obstacle) => {
                 Some(format!("while there was no leader{}", obstacle.unwrap_or_default()))
             }
-            (Some(_), obstacle) => obstacle.map(|it| format!("before the cluster was ready{it}")),
+            (Some(_), obstacle) => {
+                obstacle.map(|suffix| format!("before the cluster was ready{suffix}"))
+            }
         }
     }
 
@@ -334,11 +341,11 @@ impl AgentContext for Context {
     }
 
     fn count(&mut self, event: AgentEvent) {
-        *match event {
-            AgentEvent::RetryAfterTimeout => &mut self.counters.write_retries.timed_out,
-            AgentEvent::RetryOnNewRoute => &mut self.counters.write_retries.leader_changed,
-            AgentEvent::Deletion => &mut self.counters.deletions,
-        } += 1;
+        match event {
+            AgentEvent::RetryAfterTimeout => self.counters.write_retries.timed_out += 1,
+            AgentEvent::RetryOnNewRoute => self.counters.write_retries.leader_changed += 1,
+            AgentEvent::Deletion => self.counters.deletions += 1,
+        }
     }
 }
 

@@ -9,9 +9,10 @@
 //! | a quorum | if that was the leader, the witness with the most current log campaigns |
 //! | a quorum | the leader ends the leases that are tied to that boot |
 //!
-//! Evidence names one boot. It is void after an election timeout, and from an envelope of that
-//! member until the next report of the transport: the last envelopes of a dead process can arrive
-//! after the first report. Decision 0061 explains why an early election is safe.
+//! Evidence names one boot. It expires after an election timeout. An envelope from that member
+//! voids the evidence too, but only until the next report of the transport, because the last
+//! envelopes of a dead process can arrive after the first report. Decision 0061 explains why an
+//! early election is safe.
 
 use std::cmp::Reverse;
 
@@ -45,21 +46,29 @@ pub struct Crashes(VecMap<NodeId, CrashEvidence>);
 
 #[derive(Debug)]
 struct CrashEvidence {
-    /// The newest boot in the log, and when this member applied its announcement.
+    /// The newest boot of the member in the log.
     boot: BootId,
+    /// When this member applied the announcement of that boot.
     known_since: Instant,
-    /// The last report of each witness, and when it arrived.
-    witnesses: VecMap<NodeId, (Instant, CrashReport)>,
+    /// The last report of each witness.
+    witnesses: VecMap<NodeId, ReceivedReport>,
+}
+
+#[derive(Debug)]
+struct ReceivedReport {
+    report: CrashReport,
+    received_at: Instant,
 }
 
 impl Crashes {
     /// Adopts the members and their boots. A new boot voids the evidence about the previous one.
     pub fn on_members_changed(&mut self, now: Instant, members: &Membership) {
-        self.0.retain(|id, it| members.get(*id).is_some_and(|member| member.boot == it.boot));
+        self.0.retain(|id, evidence| {
+            members.get(*id).is_some_and(|member| member.boot == evidence.boot)
+        });
         for member in members.iter() {
-            let boot = member.boot;
-            let witnesses = VecMap::new();
-            let evidence = CrashEvidence { boot, known_since: now, witnesses };
+            let evidence =
+                CrashEvidence { boot: member.boot, known_since: now, witnesses: VecMap::new() };
             self.0.get_or_insert_with(member.id, || evidence);
         }
     }
@@ -76,8 +85,8 @@ pub struct CrashHandler<'a> {
 }
 
 impl<'a> CrashHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, writes, leader_history, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, writes, leader_history, .. } = serving;
         let Replica { consensus, crashes, .. } = replica;
         Self { cx, machine, writes, leader_history, consensus, crashes }
     }
@@ -86,8 +95,9 @@ impl<'a> CrashHandler<'a> {
     pub fn on_gone(&mut self, member: NodeId, ended_at: Instant) {
         let own = self.cx.identity.node;
         let conf = self.machine.conf();
-        // The connection may have been one of an earlier boot.
-        let evidence = self.crashes.0.get(&member).filter(|it| it.known_since <= ended_at);
+        // A connection that ended before the boot was known may have belonged to an earlier boot.
+        let evidence =
+            self.crashes.0.get(&member).filter(|evidence| evidence.known_since <= ended_at);
         let Some(&CrashEvidence { boot, .. }) = evidence.filter(|_| member != own) else { return };
         if self.consensus.role().leader == Some(member) {
             self.consensus.step_down();
@@ -106,8 +116,11 @@ impl<'a> CrashHandler<'a> {
         let is_voter = self.machine.conf().is_voter(witness);
         let is_valid = is_voter && ![witness, self.cx.identity.node].contains(&report.member);
         let evidence = self.crashes.0.get_mut(&report.member);
-        if let Some(evidence) = evidence.filter(|it| is_valid && it.boot == report.boot) {
-            evidence.witnesses.insert(witness, (self.cx.now, report));
+        if is_valid
+            && let Some(evidence) = evidence
+            && evidence.boot == report.boot
+        {
+            evidence.witnesses.insert(witness, ReceivedReport { report, received_at: self.cx.now });
             self.campaign_if_first(false);
         }
     }
@@ -116,25 +129,29 @@ impl<'a> CrashHandler<'a> {
         let now = self.cx.now;
         let election = self.cx.settings.election;
         for evidence in self.crashes.0.values_mut() {
-            evidence.witnesses.retain(|_, (at, _)| now.since(*at) < election);
+            evidence.witnesses.retain(|_, witness| now.since(witness.received_at) < election);
         }
         self.campaign_if_first(true);
     }
 
-    /// Returns the valid reports about a member by their witnesses, if these are a quorum.
+    /// Returns each witness's valid report about a member, if these witnesses are a quorum.
     fn confirmed(&self, member: NodeId) -> Option<VecMap<NodeId, CrashReport>> {
         let witnesses = &self.crashes.0.get(&member)?.witnesses;
         let heard_at = self.cx.peers.by_id.get(&member).and_then(|peer| peer.last_heard);
-        let own_at = witnesses.get(&self.cx.identity.node).map(|(at, _)| *at);
-        let valid = witnesses.iter().filter(|(_, (at, _))| heard_at <= own_at.max(Some(*at)));
-        let valid: VecMap<_, _> = valid.map(|(id, (_, report))| (*id, *report)).collect();
+        let own_at = witnesses.get(&self.cx.identity.node).map(|own| own.received_at);
+        // A report is void if the member was heard after it, and after this member's own report.
+        let valid: VecMap<_, _> = witnesses
+            .iter()
+            .filter(|(_, witness)| heard_at <= own_at.max(Some(witness.received_at)))
+            .map(|(id, witness)| (*id, witness.report))
+            .collect();
         self.machine.conf().is_quorum(|id| valid.contains_key(&id)).then_some(valid)
     }
 
     /// Campaigns if the leader of this term is gone, and no other witness has a more current log.
     ///
-    /// Two members with different sets of witnesses could split the vote. So this waits for all
-    /// voters that are not gone too, or else for the next tick.
+    /// Two members with different sets of witnesses could split the vote. So this member waits
+    /// until each voter is a witness or is gone too, or else until the next tick.
     fn campaign_if_first(&mut self, is_tick: bool) {
         let leader = self.leader_history.leader_of(self.consensus.role().term);
         let Some(reports) = leader.and_then(|leader| self.confirmed(leader)) else { return };
@@ -150,7 +167,9 @@ impl<'a> CrashHandler<'a> {
     /// Ends the tied leases of the members that are gone, if this member leads.
     pub fn end_tied_leases(&mut self) {
         let processes = self.machine.leases().processes();
-        if !self.cx.is_leader() || self.crashes.0.values().all(|it| it.witnesses.is_empty()) {
+        if !self.cx.is_leader()
+            || self.crashes.0.values().all(|evidence| evidence.witnesses.is_empty())
+        {
             return;
         }
         for member in self.machine.members().iter() {

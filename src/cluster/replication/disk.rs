@@ -19,6 +19,7 @@
 //! therefore resumes automatically when there is room again.
 
 use super::context::Context;
+use super::peers::LastAppend;
 use crate::base::ids::{Index, NodeId};
 use crate::base::time::Instant;
 use crate::cluster::consensus::Message;
@@ -52,7 +53,11 @@ impl DiskRoom {
 }
 
 /// The room of a member or of a majority, and when it was reported.
-pub type DiskReport = (DiskRoom, Instant);
+#[derive(Clone, Copy, Debug)]
+pub struct DiskReport {
+    pub room: DiskRoom,
+    pub reported_at: Instant,
+}
 
 /// The free space of this member, compared with what its next snapshot needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,17 +80,19 @@ pub struct DiskState {
     pub space: DiskSpace,
     /// The part of the free space that further entries may take.
     spare_bytes: Option<u64>,
-    /// When an append last needed more than that, within the last election timeout.
+    /// When an append last needed more than `spare_bytes`, within the last election timeout.
     exceeded_at: Option<Instant>,
     /// When the last measurement was requested.
     measured_at: Instant,
-    /// Whether the log has no room, and whether too many values wait for a snapshot.
+    /// Whether the disk has no room for the reserve of the log.
     is_log_full: bool,
+    /// Whether too many values wait for a snapshot.
     is_snapshot_overdue: bool,
-    /// Whether a log sync is overdue, and whether committed entries wait too long for their values.
+    /// Whether a log sync is overdue.
     is_sync_overdue: bool,
+    /// Whether committed entries wait too long for their values.
     is_apply_overdue: bool,
-    /// Since when one of these two is true.
+    /// Since when `is_sync_overdue` or `is_apply_overdue` has been true.
     overdue_since: Option<Instant>,
     /// Since when this member has taken no entries for lack of room.
     rejecting_since: Option<Instant>,
@@ -108,12 +115,13 @@ impl DiskState {
             });
         }
         self.is_sync_overdue = is_overdue;
-        self.update(cx);
+        self.update_overdue_since(cx);
     }
 
     /// Records whether the member lags with its snapshots or with its entries. Runs once per tick.
     ///
-    /// It then takes no new entries, as with a full or a slow disk, so its memory stays bounded.
+    /// A member that lags takes no new entries, as with a full or a slow disk, so its memory stays
+    /// bounded.
     pub fn set_backlog(&mut self, cx: &Context, is_snapshot_overdue: bool, is_apply_overdue: bool) {
         let was_lagging = self.is_snapshot_overdue || self.is_apply_overdue;
         self.is_snapshot_overdue = is_snapshot_overdue;
@@ -125,12 +133,12 @@ impl DiskState {
                 tracing::warn!(%cluster, member, waiting, "the history files hold up new entries");
             });
         }
-        self.update(cx);
+        self.update_overdue_since(cx);
     }
 
-    fn update(&mut self, cx: &Context) {
+    fn update_overdue_since(&mut self, cx: &Context) {
         let is_overdue = self.is_sync_overdue || self.is_apply_overdue;
-        self.overdue_since = self.overdue_since.or(Some(cx.now)).filter(|_| is_overdue);
+        self.overdue_since = is_overdue.then_some(self.overdue_since.unwrap_or(cx.now));
     }
 
     /// Returns whether the member must take no entries for now, because its disk is slow.
@@ -176,12 +184,14 @@ impl DiskState {
         });
     }
 
-    /// Compares the free space with the size of the next snapshot. `saved` is the last one.
+    /// Compares the free space with the size of the next snapshot.
+    ///
+    /// `saved` is the index of the last snapshot.
     pub fn set_needed(&mut self, cx: &mut Context, snapshot_bytes: u64, saved: Index) {
         let Some(free_bytes) = self.free_bytes else { return };
         let margin = cx.settings.disk_margin_bytes;
         let was_low = self.space >= DiskSpace::Low;
-        // The state ends at a higher limit than it begins, so that it does not alternate.
+        // `Low` needs more free space to end than to begin, so that the state does not alternate.
         let needed_bytes = snapshot_bytes + margin + if was_low { margin / 8 } else { 0 };
         self.spare_bytes = Some(free_bytes.saturating_sub(snapshot_bytes + margin / 8));
         self.space = match free_bytes {
@@ -190,10 +200,12 @@ impl DiskState {
             free if free < 4 * snapshot_bytes + 2 * margin => DiskSpace::Tight,
             _ => DiskSpace::Ample,
         };
+
         if self.space > DiskSpace::Ample
             && cx.now.since(self.measured_at) >= cx.settings.election / 4
         {
             self.measured_at = cx.now;
+            // The log also measures the free space again after a release.
             cx.push(Output::ReleaseLog(saved));
         }
         if self.space >= DiskSpace::Low && !was_low {
@@ -214,10 +226,12 @@ impl DiskState {
     /// Handles the report of another member that its disk is full, or of the leader that no
     /// majority has room.
     pub fn on_report(&mut self, cx: &mut Context, from: NodeId, allows_cleanup: bool) {
-        let report = (if allows_cleanup { DiskRoom::Cleanup } else { DiskRoom::Renewals }, cx.now);
+        let room = if allows_cleanup { DiskRoom::Cleanup } else { DiskRoom::Renewals };
+        let report = DiskReport { room, reported_at: cx.now };
         if cx.is_leader() {
-            let is_member = cx.peers.is_member(from);
-            if let Some(peer) = cx.peers.by_id.get_mut(&from).filter(|_| is_member) {
+            if cx.peers.is_member(from)
+                && let Some(peer) = cx.peers.by_id.get_mut(&from)
+            {
                 peer.disk_report = Some(report);
             }
         } else if cx.role.leader == Some(from) {
@@ -225,7 +239,7 @@ impl DiskState {
         }
     }
 
-    /// Returns whether the running log sync has been overdue for an election timeout.
+    /// Returns whether a log sync or a committed entry has been overdue for an election timeout.
     pub fn is_stalled(&self, cx: &Context) -> bool {
         self.overdue_since.is_some_and(|since| cx.now.since(since) >= cx.settings.election)
     }
@@ -241,7 +255,7 @@ impl DiskState {
             && self.majority_room(cx) > self.own_room()
     }
 
-    /// Returns whether this member lacks room, and would learn of a compaction.
+    /// Returns whether this member lacks room, but still takes the entry of a compaction.
     pub fn needs_compaction(&self, cx: &Context) -> bool {
         self.space >= DiskSpace::Low
             && self.own_room() == DiskRoom::Cleanup
@@ -263,8 +277,8 @@ impl DiskState {
 
     /// Reserves the room for the entries of an append. Returns false if there is none.
     ///
-    /// Only small appends, such as renewals, may use the reserve of the log. A large one could fill
-    /// it, and then the member could not even store its vote.
+    /// Only small appends, such as renewals, may use the reserve of the log. A large append could
+    /// fill the reserve, and then the member could not even store its vote.
     ///
     /// A member that lags receives data that the others had room for. It takes that data only while
     /// its next snapshot fits, even if no majority has more room by now.
@@ -292,22 +306,28 @@ impl DiskState {
         self.exceeded_at.take_if(|at| cx.now.since(*at) >= cx.settings.election);
         let own = self.own_room();
         let is_rejecting = self.exceeded_at.is_some() || self.rejects_entries(cx);
-        self.rejecting_since = self.rejecting_since.or(Some(cx.now)).filter(|_| is_rejecting);
+        self.rejecting_since = is_rejecting.then_some(self.rejecting_since.unwrap_or(cx.now));
+
         let body = |room| EnvelopeBody::DiskFull { allows_cleanup: room == DiskRoom::Cleanup };
         if !cx.is_leader() {
-            if let Some(leader) = cx.role.leader.filter(|_| self.is_full()) {
+            if self.is_full()
+                && let Some(leader) = cx.role.leader
+            {
                 cx.send(leader, &body(own));
             }
             return false;
         }
+
         let has_report = cx.peers.by_id.values().any(|peer| peer.disk_report.is_some());
         let room =
             if self.is_full() || has_report { self.count_room(cx, voters) } else { Some(own) };
         // If too few members are active to tell, the last report holds until it expires.
         let Some(room) = room else { return false };
-        self.majority = (room < DiskRoom::Data).then_some((room, cx.now));
+        self.majority = (room < DiskRoom::Data).then_some(DiskReport { room, reported_at: cx.now });
         if self.majority.is_some() {
-            cx.peers.others().into_iter().for_each(|id| cx.send(id, &body(room)));
+            for id in cx.peers.others() {
+                cx.send(id, &body(room));
+            }
         }
         self.rejects_entries(cx)
     }
@@ -319,8 +339,9 @@ impl DiskState {
     fn count_room(&self, cx: &Context, voters: &[NodeId]) -> Option<DiskRoom> {
         let others = voters.iter().filter(|id| **id != cx.identity.node && !cx.peers.is_lost(**id));
         let rooms = others.map(|id| peer_room(cx, *id)).chain([self.own_room()]);
-        let has_majority =
-            |room: &DiskRoom| rooms.clone().filter(|it| it >= room).count() > voters.len() / 2;
+        let has_majority = |room: &DiskRoom| {
+            rooms.clone().filter(|other| other >= room).count() > voters.len() / 2
+        };
         [DiskRoom::Data, DiskRoom::Cleanup, DiskRoom::Renewals].into_iter().find(has_majority)
     }
 }
@@ -333,11 +354,11 @@ pub fn limit_repetitions(cx: &mut Context, to: NodeId, message: &mut Message) {
         && peer_room(cx, to) < DiskRoom::Data
         && let Some(peer) = cx.peers.by_id.get_mut(&to)
     {
-        let (previous, sent_at) = peer.last_append;
-        if first == previous && cx.now.since(sent_at) < cx.settings.election / 4 {
+        let LastAppend { first_index, sent_at } = peer.last_append;
+        if first == first_index && cx.now.since(sent_at) < cx.settings.election / 4 {
             message.remove_entries();
         } else {
-            peer.last_append = (first, cx.now);
+            peer.last_append = LastAppend { first_index: first, sent_at: cx.now };
         }
     }
 }
@@ -348,6 +369,6 @@ pub fn peer_room(cx: &Context, id: NodeId) -> DiskRoom {
 }
 
 fn reported_room(cx: &Context, report: Option<DiskReport>) -> DiskRoom {
-    let recent = report.filter(|(_, at)| cx.now.since(*at) < cx.settings.election);
-    recent.map_or(DiskRoom::Data, |(room, _)| room)
+    let recent = report.filter(|report| cx.now.since(report.reported_at) < cx.settings.election);
+    recent.map_or(DiskRoom::Data, |report| report.room)
 }

@@ -66,8 +66,8 @@ pub struct EnvelopeHandler<'a> {
 }
 
 impl<'a> EnvelopeHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, disk, reads, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, disk, reads, .. } = serving;
         let Replica { consensus, snapshots, admission, .. } = replica;
         Self { cx, machine, disk, reads, consensus, snapshots, admission }
     }
@@ -86,10 +86,12 @@ impl<'a> EnvelopeHandler<'a> {
             self.cx.counters.dropped.malformed += 1;
             return Ok(None);
         };
+
         let Self { cx, disk, reads, snapshots, .. } = self;
         let from = envelope.from;
         match body {
             EnvelopeBody::Hello(hello) => return Ok(Some(ReplicaMessage::Hello(hello))),
+            // A node that is not admitted handles only hellos.
             _ if !self.admission.is_admitted() => {}
             EnvelopeBody::Progress(report) => return Ok(Some(ReplicaMessage::Progress(report))),
             EnvelopeBody::Crash(report) => return Ok(Some(ReplicaMessage::Crash(report))),
@@ -97,8 +99,11 @@ impl<'a> EnvelopeHandler<'a> {
             // them again, or a snapshot in their place.
             EnvelopeBody::Raft(message) if message.is_append() && disk.is_overdue() => {}
             EnvelopeBody::Raft(mut message) => {
-                if message.is_append() && !disk.reserve(cx, &message) {
-                    message.remove_entries();
+                if message.is_append() {
+                    let has_room = disk.reserve(cx, &message);
+                    if !has_room {
+                        message.remove_entries();
+                    }
                 }
                 self.step(from, message)?;
             }

@@ -94,23 +94,23 @@ pub struct RetainedLog {
 /// Reads the internal state of a node.
 #[derive(Clone, Copy)]
 pub struct CoreInspector<'a> {
-    pub(crate) node: &'a ServingState,
+    pub(crate) serving: &'a ServingState,
     pub(crate) replica: Option<&'a Replica>,
 }
 
 impl<'a> CoreInspector<'a> {
-    /// Returns the last committed entry that this member knows another one to have acknowledged.
+    /// Returns the last committed entry that this member knows `id` to have acknowledged.
     pub fn acknowledged_by(&self, id: NodeId) -> Index {
-        self.node.cx.peers.by_id.get(&id).map(|peer| peer.acknowledged.0).unwrap_or_default()
+        self.serving.cx.peers.by_id.get(&id).map(|peer| peer.acknowledged.0).unwrap_or_default()
     }
 
     /// Returns the newest view that this member believes.
     pub fn known_view(&self) -> &'a ClusterView {
-        &self.node.cx.peers.view
+        &self.serving.cx.peers.view
     }
 
     pub fn boot(&self) -> BootId {
-        self.node.cx.identity.boot
+        self.serving.cx.identity.boot
     }
 
     /// Returns whether the node speaks as the member in its data directory.
@@ -119,21 +119,21 @@ impl<'a> CoreInspector<'a> {
     }
 
     pub fn has_divergence_alarm(&self) -> bool {
-        self.node.is_diverged() || self.replica.is_some_and(|replica| replica.checks.has_alarm)
+        self.serving.is_diverged() || self.replica.is_some_and(|replica| replica.checks.has_alarm)
     }
 
     pub fn counters(&self) -> CoreCounters {
-        self.node.cx.counters
+        self.serving.cx.counters
     }
 
     /// Returns whether the next committed entry waits for values from the disk.
     pub fn is_entry_waiting(&self) -> bool {
-        self.node.values.entry.is_some()
+        self.serving.values.entry.is_some()
     }
 
     /// Returns the number of writes whose outcome is not known yet.
     pub fn pending_writes(&self) -> usize {
-        self.node.writes.len()
+        self.serving.writes.len()
     }
 
     /// Returns the configuration that consensus uses. The state machine may still lag.
@@ -152,7 +152,7 @@ impl<'a> CoreInspector<'a> {
     }
 
     pub fn retained_log(&self) -> Option<RetainedLog> {
-        let cx = &self.node.cx;
+        let cx = &self.serving.cx;
         let Replica { consensus, snapshots, .. } = self.replica?;
         Some(RetainedLog {
             base: consensus.inspect_log().base.index,
@@ -168,7 +168,7 @@ impl<'a> CoreInspector<'a> {
     }
 
     pub(crate) fn sizes(&self, out: &mut Vec<BoundedSize>) {
-        let ServingState { cx, machine, writes, reads, leases, .. } = self.node;
+        let ServingState { cx, machine, writes, reads, leases, .. } = self.serving;
         let (origins, max_client_responses) = machine.client_stats();
         let members = cx.peers.others().len() + 1;
         let (windows, max_responses) = machine.dedup_stats();
@@ -183,7 +183,7 @@ impl<'a> CoreInspector<'a> {
             ("members waiting for a read round", peer_reads(&reads.waiting), members),
             ("members in the running read round", round, members),
             ("confirmed indexes without waiting reads", idle, 0),
-            ("time samples", self.node.retention.time_samples.len(), TIME_SAMPLES as usize + 2),
+            ("time samples", self.serving.retention.time_samples.len(), TIME_SAMPLES as usize + 2),
             ("managed leases", leases.managed.len(), MAX_MANAGED_LEASES),
             // A managed lease is reported as released at most twice.
             ("released leases", released, MAX_MANAGED_LEASES * 2),
@@ -204,13 +204,15 @@ impl<'a> CoreInspector<'a> {
             let limit = MAX_LARGE_MESSAGE_BYTES;
             out.push(BoundedSize::new("bytes of incomplete messages", bytes, limit));
         }
-        self.node.values.sizes(out);
-        self.replica.into_iter().for_each(|replica| self.replica_sizes(replica, out));
+        self.serving.values.sizes(out);
+        if let Some(replica) = self.replica {
+            self.replica_sizes(replica, out);
+        }
     }
 
     fn replica_sizes(self, replica: &Replica, out: &mut Vec<BoundedSize>) {
         let Replica { consensus, snapshots, proposals, effects, apply_queue, .. } = replica;
-        let cx = &self.node.cx;
+        let cx = &self.serving.cx;
         let response_bytes = replica.client_responses.bytes();
         let members = cx.peers.others().len() + 1;
         // An iteration must leave none of these.

@@ -15,25 +15,33 @@ use crate::state_machine::StateMachine;
 /// The leaders that this member has known.
 #[derive(Debug, Default)]
 pub struct LeaderHistory {
-    last: Option<(NodeId, Term)>,
+    last: Option<KnownLeader>,
     /// How often `last` has changed.
     pub changes: u64,
     /// When this member last knew a leader, or when it started. `None` before the first input.
     pub last_known_at: Option<Instant>,
-    /// Whether the last event reported that there is no leader.
+    /// Whether there had been no leader for three election timeouts at the last update.
     pub is_missing: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct KnownLeader {
+    id: NodeId,
+    term: Term,
+}
+
 impl LeaderHistory {
-    /// Returns the leader of the current term, even if this member has forgotten it since.
+    /// Returns the leader of `term`, even if this member has forgotten it since.
     pub fn leader_of(&self, term: Term) -> Option<NodeId> {
-        self.last.filter(|last| last.1 == term).map(|last| last.0)
+        self.last.filter(|last| last.term == term).map(|last| last.id)
     }
 
-    /// Returns whether there has been no leader for three election timeouts.
+    /// Records the current leader. Returns whether there has been none for three election timeouts.
     pub fn update(&mut self, cx: &Context) -> bool {
-        let last_known_at = self.last_known_at.filter(|_| cx.role.leader.is_none());
-        let last_known_at = *self.last_known_at.insert(last_known_at.unwrap_or(cx.now));
+        if cx.role.leader.is_some() {
+            self.last_known_at = Some(cx.now);
+        }
+        let last_known_at = *self.last_known_at.get_or_insert(cx.now);
         let is_missing = cx.now.since(last_known_at) >= cx.settings.election * 3;
         if is_missing && !self.is_missing {
             cx.report(move |cluster, member| {
@@ -48,11 +56,14 @@ impl LeaderHistory {
 
     /// Reports a new leader, a new term of the same leader, or the return of a missing leader.
     pub fn on_role_changed(&mut self, cx: &Context) {
-        let Some(leader) = cx.role.leader.map(|leader| (leader, cx.role.term)) else { return };
-        let is_new = self.last.replace(leader) != Some(leader);
+        let Some(id) = cx.role.leader else { return };
+        let term = cx.role.term;
+        let current = Some(KnownLeader { id, term });
+        let is_new = self.last != current;
+        self.last = current;
         self.changes += u64::from(is_new);
         if is_new || self.is_missing {
-            let (leader, term) = (cx.peers.name(leader.0), leader.1);
+            let leader = cx.peers.name(id);
             cx.report(move |cluster, member| {
                 tracing::info!(%cluster, member, leader, %term, "the cluster has a leader");
             });
@@ -77,8 +88,8 @@ pub struct LeadershipHandler<'a> {
 }
 
 impl<'a> LeadershipHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, .. } = serving;
         let Replica { consensus, transfer, .. } = replica;
         Self { cx, machine, consensus, transfer }
     }
@@ -111,23 +122,30 @@ impl<'a> LeadershipHandler<'a> {
     pub fn on_role_changed(&mut self, previous_term: Term) {
         let Some(leader) = self.cx.role.leader else { return };
         let is_new_leader = self.cx.is_leader() && previous_term != self.cx.role.term;
-        if let Some(transfer) = self.transfer.take_if(|it| leader == it.to || is_new_leader) {
+        if let Some(transfer) =
+            self.transfer.take_if(|transfer| leader == transfer.to || is_new_leader)
+        {
             if leader == transfer.to {
-                return self.cx.respond(transfer.request_id, Response::Done);
+                self.cx.respond(transfer.request_id, Response::Done);
+            } else {
+                let text = format!("member {leader} became leader, not member {}", transfer.to);
+                self.cx.fail(transfer.request_id, ErrorKind::Unavailable, text);
             }
-            let text = format!("member {leader} became leader, not member {}", transfer.to);
-            self.cx.fail(transfer.request_id, ErrorKind::Unavailable, text);
         }
     }
 
     /// Fails the transfer, because this replica ends.
     pub fn cancel(&mut self) {
-        self.transfer.take().into_iter().for_each(|it| refuse_transfer(self.cx, it.request_id));
+        if let Some(transfer) = self.transfer.take() {
+            refuse_transfer(self.cx, transfer.request_id);
+        }
     }
 
     /// Fails the transfer if its deadline has passed.
     pub fn expire(&mut self) {
-        if let Some(transfer) = self.transfer.take_if(|it| self.cx.has_passed(it.deadline)) {
+        if let Some(transfer) =
+            self.transfer.take_if(|transfer| self.cx.has_passed(transfer.deadline))
+        {
             let text = format!("the leadership transfer to member {} timed out", transfer.to);
             self.cx.fail(transfer.request_id, ErrorKind::Timeout, text);
         }
@@ -144,7 +162,8 @@ pub fn refuse_transfer(cx: &mut Context, request_id: RequestId) {
 /// Transfers the leadership to the best other member, if this member leads and there is one.
 pub fn resign(cx: &Context, machine: &StateMachine, consensus: &mut Consensus) {
     if let Some(to) = successor(cx, machine, consensus) {
-        drop(consensus.transfer_leadership(to));
+        // If the transfer cannot start, this member remains the leader, as without a successor.
+        let _ = consensus.transfer_leadership(to);
     }
 }
 
@@ -152,7 +171,7 @@ pub fn resign(cx: &Context, machine: &StateMachine, consensus: &mut Consensus) {
 ///
 /// `None` if this member does not lead.
 pub fn successor(cx: &Context, machine: &StateMachine, consensus: &Consensus) -> Option<NodeId> {
-    let stays = |id| machine.members().get(id).is_some_and(|it| !it.candidacy.is_closing);
+    let stays = |id| machine.members().get(id).is_some_and(|member| !member.candidacy.is_closing);
     let peers = consensus.status().peers.into_iter();
     peers
         .filter(|peer| peer.is_active && machine.conf().voters.contains(&peer.id) && stays(peer.id))

@@ -75,7 +75,7 @@ impl LeaseTicker {
     /// Records that a tick of a term was applied on this member.
     pub fn on_applied(&mut self, now: Instant, term: Term) {
         self.applied_at = now;
-        if let Some(leader_clock) = self.leader_clock.as_mut().filter(|it| it.term == term) {
+        if let Some(leader_clock) = self.leader_clock.as_mut().filter(|clock| clock.term == term) {
             leader_clock.in_flight =
                 leader_clock.in_flight.checked_sub(1).expect("this leader proposed the tick");
         }

@@ -9,6 +9,12 @@
 //!   up. The newest entries stay, up to [`LogCache::kept_bytes`], unless a member's disk is full.
 //! - **In a snapshot** (`snapshots/mod.rs`). This limits the size while a member is down and writes
 //!   continue.
+//!
+//! Snapshots alone are not enough, because a quiet member takes none, and would keep its entries
+//! forever. The age of an entry counts, not the time since the last write, because a cluster with
+//! leases always writes. With a small fixed limit instead, a member that pauses for a second under
+//! load would need a snapshot, and would lag by more than the limit again after installing it.
+//! Reading old entries from the disk would need an index of the log files.
 
 use std::time::Duration;
 
@@ -54,14 +60,15 @@ pub struct LogCache {
 }
 
 impl LogCache {
-    /// Starts the next period. Returns the last entry that is old, and that no member is fetching.
+    /// Starts the next period. Returns the last old entry that no progressing member still needs.
     fn next_period(&mut self, applied: Index, acknowledged: VecMap<NodeId, Index>) -> Index {
         let progressing =
             acknowledged.iter().filter(|(id, index)| self.acknowledged.get(id) != Some(index));
         let old = progressing.map(|(_, index)| *index).fold(self.applied, Index::min);
         self.applied = applied;
         self.acknowledged = acknowledged;
-        if std::mem::take(&mut self.is_snapshot_awaited) { Index::default() } else { old }
+        let is_snapshot_awaited = std::mem::take(&mut self.is_snapshot_awaited);
+        if is_snapshot_awaited { Index::default() } else { old }
     }
 
     /// Returns the size of the old entries that stay.
@@ -80,8 +87,8 @@ pub struct LogCacheHandler<'a> {
 }
 
 impl<'a> LogCacheHandler<'a> {
-    pub fn new(node: &'a ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, .. } = node;
+    pub fn new(serving: &'a ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, .. } = serving;
         let Replica { log_cache, consensus, snapshots, .. } = replica;
         Self { cx, machine, log_cache, consensus, snapshots }
     }
@@ -105,7 +112,8 @@ impl<'a> LogCacheHandler<'a> {
         let acknowledged = self.acknowledged_by_others().collect();
         let old = self.log_cache.next_period(self.machine.applied().0, acknowledged);
 
-        // A member without room for these entries may have room for a snapshot after a deletion.
+        // A member without room for these entries may have room for a snapshot after a deletion. So
+        // keep no old entries while a disk is full.
         let is_full = |id: &NodeId| peer_room(self.cx, *id) < DiskRoom::Data;
         let is_any_full = self.cx.peers.by_id.keys().any(is_full);
         let kept_bytes = if is_any_full { 0 } else { LogCache::kept_bytes(&self.cx.settings) };

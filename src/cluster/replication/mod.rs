@@ -1,17 +1,16 @@
 //! The replica: one member of the cluster as a state machine without I/O.
 //!
 //! A [`Replica`] has one identity. Its node (`cluster/lifecycle/`) builds it once, and drops it
-//! when the node heals or halts. The [`ServingState`] outlives it: the data that callers read, and
-//! their pending requests.
+//! when the node heals or halts. The [`ServingState`] outlives the replica. It contains the data
+//! that callers read, and their pending requests.
 //!
 //! | component | task |
 //! |---|---|
 //! | `inbound` | checks the envelopes from other members |
-//! | `members` | admits this node, and changes the members |
-//! | `writes` | forwards or proposes the pending writes |
+//! | `writes` | accepts new writes, and forwards or proposes the pending writes |
 //! | `reads` | runs the read rounds for linearizable reads |
-//! | `consensus` | drives the `raft` crate |
 //! | `apply` | applies committed entries |
+//! | `client_responses` | keeps the whole responses to the latest writes of clients |
 //! | `lease_clock` | advances the replicated clock of the leases |
 //! | `snapshots` | takes snapshots, and transfers them between members |
 //! | `value_reads` | reads values that are not in memory |
@@ -23,6 +22,9 @@
 //! | `crashes` | acts on the evidence that another member has crashed |
 //! | `disk` | tracks slow and full disks |
 //!
+//! The replica also owns the components of two sibling modules: `cluster/consensus/` drives the
+//! `raft` crate, and `cluster/members/` admits this node and changes the members.
+//!
 //! Each component owns its state. All of them write their outputs into the one queue of the shared
 //! [`Context`], which also contains the settings, the time, the role and the peers. Work that spans
 //! several components has a handler, which borrows only the ones that it needs. `Replica` passes
@@ -32,7 +34,7 @@
 //! * A write gets its response only after the entry was applied and published on this member. An
 //!   entry is applied only when it is durable on this member and on a quorum.
 //! * A message that promises durability (a vote or an acknowledgement) leaves only after
-//!   `Input::Persisted` has confirmed the log write on which the promise depends.
+//!   `DiskInput::Persisted` has confirmed the log write on which the promise depends.
 //! * An error means that the node must halt. Invalid envelopes cause no error: they are dropped and
 //!   counted.
 

@@ -52,34 +52,53 @@ pub const MAX_INCOMPLETE_MESSAGES: usize = 1_024;
 pub struct PeerInfo {
     pub name: String,
     pub address: String,
-    /// The data directory that it is bound to.
+    /// The data directory that the member is bound to.
     pub incarnation: Option<Incarnation>,
     /// For a stranger, the time at which this member forgets it again.
     forget_at: Option<Instant>,
     /// See [`UNVERIFIED_TICKS`].
     unverified_ticks: u8,
-    /// Until when its messages go to the address from its last hello instead of the recorded one.
-    pub detour: Option<(Instant, String)>,
-    /// When the last hello of its newest boot arrived, and the count of that boot.
-    pub last_hello: Option<(Instant, u32)>,
-    /// When its last envelope arrived, not counting hellos.
+    pub detour: Option<Detour>,
+    pub last_hello: Option<LastHello>,
+    /// When the last envelope of the member arrived, not counting hellos.
     pub last_heard: Option<Instant>,
-    /// The last committed entry that it is known to have acknowledged.
+    /// The last committed entry that the member is known to have acknowledged.
     pub acknowledged: (Index, Term),
-    /// For how long leaders have not heard from it. They count ticks, and pass the sum on.
+    /// For how long leaders have not heard from the member. Each leader adds its own ticks, and
+    /// reports the sum, so that the next leader continues it.
     pub absence: Duration,
-    /// The size of the largest envelope that it accepts, in bytes, from its last envelope.
+    /// The size of the largest envelope that the member accepts, in bytes, from its last envelope.
     max_envelope_bytes: usize,
-    /// Its messages of which some pieces have arrived.
+    /// The messages from the member of which only some pieces have arrived.
     pub incoming: IncomingMessages,
     /// The number of ticks since this leader last saw a response.
     silent_ticks: u32,
-    /// Whether it has not responded to this leader for an election timeout.
+    /// Whether the member has not responded to this leader for an election timeout.
     pub is_lost: bool,
-    /// When it last reported a full disk to this leader.
+    /// The last report of a full disk that the member has sent to this leader.
     pub disk_report: Option<DiskReport>,
-    /// The first index and the time of the last append to it while its disk was full.
-    pub last_append: (u64, Instant),
+    pub last_append: LastAppend,
+}
+
+/// An address that receives the messages for a member for a while, instead of the recorded address.
+#[derive(Debug)]
+pub struct Detour {
+    pub address: String,
+    pub until: Instant,
+}
+
+/// The last hello from the newest boot of a member.
+#[derive(Clone, Copy, Debug)]
+pub struct LastHello {
+    pub received_at: Instant,
+    pub boot_count: u32,
+}
+
+/// The last append that this leader has sent to a member while the disk of that member was full.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LastAppend {
+    pub first_index: u64,
+    pub sent_at: Instant,
 }
 
 impl PeerInfo {
@@ -87,16 +106,16 @@ impl PeerInfo {
         self.address == address && self.name == name
     }
 
-    /// Returns for how long it has not responded, if this leader counts it as lost.
+    /// Returns for how long the member has not responded, if this leader counts it as lost.
     ///
     /// A member that cannot receive still sends envelopes, so its `absence` alone is not enough.
     pub fn lost_for(&self, tick: Duration) -> Option<Duration> {
         self.is_lost.then(|| self.absence.max(tick.saturating_mul(self.silent_ticks)))
     }
 
-    /// Returns the address to which its messages go.
+    /// Returns the address to which the messages for this node go.
     pub fn route(&self) -> &str {
-        self.detour.as_ref().map_or(&self.address, |(_, address)| address)
+        self.detour.as_ref().map_or(&self.address, |detour| &detour.address)
     }
 }
 
@@ -108,14 +127,28 @@ pub struct Peers {
     pub by_id: VecMap<NodeId, PeerInfo>,
     /// The newest view that this member has seen. It may be newer than its own state.
     pub view: ClusterView,
-    /// A member, and the new address at which this leader is trying to reach it.
-    pub trial: Option<(NodeId, String)>,
-    /// The number of such trials. See [`Hello::round`](crate::cluster::members::Hello::round).
+    pub trial: Option<TrialRoute>,
+    /// The number of trials. See [`Hello::round`](crate::cluster::members::Hello::round).
     pub trial_count: u64,
-    /// The id of this member and the list of the others, as the transport knows them.
-    published: Option<(NodeId, Vec<Peer>)>,
+    /// `None` until the transport has received its first list.
+    published: Option<PublishedPeers>,
     /// The number of messages that were cut into pieces.
     cut_count: u64,
+}
+
+/// The new address at which this leader is trying to reach a member that moves.
+#[derive(Debug)]
+pub struct TrialRoute {
+    pub member: NodeId,
+    pub address: String,
+}
+
+/// The list that the transport has last received.
+#[derive(Debug, Default, PartialEq)]
+struct PublishedPeers {
+    /// The id of this member at that time.
+    own_id: NodeId,
+    others: Vec<Peer>,
 }
 
 impl Peers {
@@ -134,7 +167,7 @@ impl Peers {
     /// Returns the peers of a member that begins while the transport is already running.
     pub fn of_new_member(address: EnvelopeAddress, view: ClusterView) -> Self {
         // No member has the id 0, so the transport receives the next list in any case.
-        Self { published: Some((NodeId::default(), Vec::new())), ..Self::new(address, view) }
+        Self { published: Some(PublishedPeers::default()), ..Self::new(address, view) }
     }
 
     /// Adopts the members of the state machine, and those of a newer view.
@@ -148,16 +181,19 @@ impl Peers {
             peer.forget_at.is_some() || own.get(*id).or(view.get(*id)).is_some()
         });
         // Members that only the older list contains may still be needed for an election.
-        for member in own.members.iter().filter(|it| view.get(it.id).is_none()).chain(&view.members)
-        {
-            // The first list is there before the transport delivers anything.
-            let unverified_ticks = self.published.as_ref().map_or(0, |_| UNVERIFIED_TICKS);
+        let only_own = own.members.iter().filter(|member| view.get(member.id).is_none());
+        for member in only_own.chain(&view.members) {
+            // The transport has the first list before it delivers anything, so the members in that
+            // list are verified at once.
+            let unverified_ticks = if self.published.is_some() { UNVERIFIED_TICKS } else { 0 };
             let new = || PeerInfo { unverified_ticks, ..PeerInfo::default() };
             let peer = self.by_id.get_or_insert_with(member.id, new);
             if peer.forget_at.is_some() && !peer.is_at(&member.name, &member.address) {
                 *peer = new();
             }
-            peer.detour.take_if(|_| peer.address != member.address);
+            if peer.address != member.address {
+                peer.detour = None;
+            }
             peer.name.clone_from(&member.name);
             peer.address.clone_from(&member.address);
             peer.incarnation = member.incarnation;
@@ -184,8 +220,8 @@ impl Peers {
     pub fn view_for(&self, to: NodeId) -> ClusterView {
         let mut view = self.view.clone();
         let peer = self.by_id.get(&to);
-        let is_receiver = |it: &ViewMember| {
-            it.id == to || peer.is_some_and(|peer| peer.is_at(&it.name, &it.address))
+        let is_receiver = |member: &ViewMember| {
+            member.id == to || peer.is_some_and(|peer| peer.is_at(&member.name, &member.address))
         };
         if !view.members.iter().any(is_receiver) {
             view.secrets.clear();
@@ -214,7 +250,8 @@ impl Peers {
         self.by_id.retain(|_, peer| {
             peer.unverified_ticks = peer.unverified_ticks.saturating_sub(1);
             let is_forgotten = peer.forget_at.is_some_and(|at| at <= now);
-            has_expired |= is_forgotten | peer.detour.take_if(|(until, _)| *until <= now).is_some();
+            let expired_detour = peer.detour.take_if(|detour| detour.until <= now);
+            has_expired |= is_forgotten || expired_detour.is_some();
             !is_forgotten
         });
         has_expired
@@ -224,12 +261,12 @@ impl Peers {
     pub fn publish(&mut self, out: &mut VecDeque<Output>) {
         let others = self.by_id.iter().filter(|(_, peer)| !self.leads_back(peer));
         let others = others.map(|(id, peer)| {
-            let trial = self.trial.as_ref().filter(|(tried, _)| tried == id).map(|(_, at)| at);
-            Peer::new(*id, &peer.name, trial.map_or(peer.route(), String::as_str))
+            let trial = self.trial.as_ref().filter(|trial| trial.member == *id);
+            Peer::new(*id, &peer.name, trial.map_or(peer.route(), |trial| &trial.address))
         });
-        let current = (self.address.node, others.collect::<Vec<_>>());
+        let current = PublishedPeers { own_id: self.address.node, others: others.collect() };
         if self.published.as_ref() != Some(&current) {
-            out.push_back(Output::Members(current.1.clone()));
+            out.push_back(Output::Members(current.others.clone()));
             self.published = Some(current);
         }
     }
@@ -257,7 +294,7 @@ impl Peers {
         self.by_id.get(&id).is_some_and(|peer| peer.is_lost)
     }
 
-    /// Returns the name of a member, its address if it has none, or nothing if it has left.
+    /// Returns the name of a member, its address if it has none, or "" if it has left.
     pub fn name(&self, id: NodeId) -> String {
         let Some(peer) = self.by_id.get(&id) else { return String::new() };
         if peer.name.is_empty() { peer.address.clone() } else { peer.name.clone() }
@@ -322,7 +359,8 @@ impl Peers {
         let max_bytes = self.max_envelope_bytes(to);
         let envelope = body.seal(&self.address, to, incarnation);
         if envelope.len() <= max_bytes {
-            return out.push_back(Output::Send { to, lane, envelope });
+            out.push_back(Output::Send { to, lane, envelope });
+            return;
         }
         let key = body.large_message_key();
         let encoded = envelope.slice(HEADER_BYTES..);
@@ -341,7 +379,9 @@ impl Peers {
         let Some(peer) = self.by_id.get_mut(&id) else { return false };
         peer.silent_ticks = if is_active { 0 } else { peer.silent_ticks.saturating_add(1) };
         let is_lost = peer.silent_ticks >= max_silent;
-        std::mem::replace(&mut peer.is_lost, is_lost) != is_lost
+        let has_changed = peer.is_lost != is_lost;
+        peer.is_lost = is_lost;
+        has_changed
     }
 
     /// Forgets what only a leader can know about the other members.
@@ -425,7 +465,9 @@ impl IncomingMessages {
         message.pieces.insert(piece.number, piece);
         if message.pieces.len() == count {
             let mut body = BytesMut::with_capacity(message.bytes());
-            message.pieces.values().for_each(|piece| body.put_slice(&piece.bytes));
+            for piece in message.pieces.values() {
+                body.put_slice(&piece.bytes);
+            }
             assert_eq!(body.len(), total_bytes as usize, "decoding checks the size of each piece");
             return Some((kind, body.freeze()));
         }

@@ -90,6 +90,8 @@ pub struct PendingReads {
 }
 
 impl PendingReads {
+    /// Creates the state without pending reads.
+    ///
     /// `boot` makes request numbers unique, so a delayed response to a request from before a
     /// restart is ignored.
     pub fn new(boot: BootId) -> Self {
@@ -105,8 +107,7 @@ impl PendingReads {
         self.waiting.push(waiter);
     }
 
-    /// Starts a round for the waiting reads, or requests one from the leader, unless one is
-    /// running.
+    /// Starts a round for the waiting reads, unless one is running. A follower asks the leader.
     pub fn start_round(&mut self, cx: &mut Context, consensus: &mut Consensus) {
         if self.waiting.is_empty() || self.round.is_some() || !cx.is_open {
             return;

@@ -38,8 +38,9 @@ const MAX_UNSAVED_REPAIR_BYTES: usize = 64 << 20;
 /// The progress of the scrub and of repairs. See the module documentation.
 #[derive(Debug)]
 pub struct Repair {
-    /// What the current repair has not handled yet, and what the next one will handle.
+    /// The damage that the current repair has not handled yet.
     damaged: DamagedRanges,
+    /// The damage that the next repair will handle.
     reported: DamagedRanges,
     /// Whether some of the reported damage was unknown before.
     has_new_damage: bool,
@@ -47,7 +48,8 @@ pub struct Repair {
     /// The number of repairs that have ended.
     ended: u64,
     fetch: Option<RepairFetch>,
-    /// The number of the last request. Its highest bit tells it from those of a catch-up.
+    /// The number of the last request. Its highest bit is set, unlike in the requests for the
+    /// records of a snapshot.
     last_request: u64,
     /// Whether a damaged file can be rewritten when the repair has ended.
     needs_snapshot: bool,
@@ -55,15 +57,17 @@ pub struct Repair {
     unsaved_bytes: usize,
     /// Whether the repair waits for that snapshot.
     is_paused: bool,
-    /// Whether a member that may have the only copy has not responded: in the current repair, and
-    /// in the last one that has ended.
+    /// Whether a member that may have the only copy has not responded in the current repair.
     has_silent_peer: bool,
+    /// The same for the last ended repair that has restored or lost a value.
     had_silent_peer: bool,
-    /// The numbers of values in the current repair that were restored, and that no peer had.
+    /// The number of values that the current repair has restored.
     restored: u64,
+    /// The number of values in the current repair that no peer had.
     lost: u64,
-    /// The number of the next step of the scrub, and when it is due. `None` while a step runs.
+    /// The number of the last step of the scrub.
     scrub_step: u64,
+    /// When the last step of the scrub ended. `None` while a step runs.
     scrubbed_at: Option<Instant>,
 }
 
@@ -93,8 +97,9 @@ pub struct RepairCounts {
 #[derive(Debug)]
 struct RepairFetch {
     positions: Range<Position>,
-    /// The last one has the request.
+    /// The members that are left to ask. The current request went to the last of them.
     peers: Vec<NodeId>,
+    /// The positions in the current request.
     asked: Vec<Position>,
     sent_at: Instant,
     /// Whether the leader has freed all records that are left, so that its state needs none.
@@ -138,8 +143,9 @@ impl Repair {
     fn scrub_if_due(&mut self, cx: &mut Context, mvcc: &Mvcc) {
         let Some(files) = mvcc.files() else { return };
         let steps = u32::try_from(files.scrub_steps()).unwrap_or(u32::MAX).max(1);
-        let is_due = |at: &mut Instant| cx.now.since(*at) >= cx.settings.scrub_interval / steps;
-        if self.scrubbed_at.take_if(is_due).is_some() {
+        let interval = cx.settings.scrub_interval / steps;
+        if self.scrubbed_at.is_some_and(|at| cx.now.since(at) >= interval) {
+            self.scrubbed_at = None;
             self.scrub_step += 1;
             cx.push(Output::Scrub { files, step: self.scrub_step });
         }
@@ -155,10 +161,12 @@ impl Repair {
     fn ask(&mut self, cx: &mut Context, mvcc: &Mvcc) {
         let Some(fetch) = &mut self.fetch else { return };
         let records = mvcc.records_in(&fetch.positions, MAX_FETCHED_RECORDS);
-        fetch.asked = records.iter().filter(|it| it.is_stub()).map(Record::position).collect();
+        fetch.asked =
+            records.iter().filter(|record| record.is_stub()).map(Record::position).collect();
         let Some(&to) = fetch.peers.last().filter(|_| !fetch.asked.is_empty()) else {
             self.lost += fetch.asked.len() as u64;
-            return self.fetch = None;
+            self.fetch = None;
+            return;
         };
         self.last_request += 1;
         fetch.sent_at = cx.now;
@@ -174,13 +182,16 @@ impl Repair {
         if records.len() == MAX_FETCHED_RECORDS {
             self.damaged.add(cut..end);
         }
-        // The members that have been heard last are asked first.
+        // The last peer is asked first: the leader, then the members that are not lost.
         let mut peers = cx.peers.others();
         peers.sort_by_key(|id| (Some(*id) == cx.role.leader, !cx.peers.is_lost(*id)));
-        let positions = start..cut;
-        let asked = Vec::new();
-        let sent_at = cx.now;
-        self.fetch = Some(RepairFetch { positions, peers, asked, sent_at, is_freed: false });
+        self.fetch = Some(RepairFetch {
+            positions: start..cut,
+            peers,
+            asked: Vec::new(),
+            sent_at: cx.now,
+            is_freed: false,
+        });
         self.ask(cx, mvcc);
     }
 
@@ -216,8 +227,8 @@ pub struct RepairHandler<'a> {
 }
 
 impl<'a> RepairHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, values, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, values, .. } = serving;
         let Replica { repair, snapshots, .. } = replica;
         Self { cx, machine, values, repair, snapshots }
     }
@@ -245,12 +256,14 @@ impl<'a> RepairHandler<'a> {
         let Some(damage) = self.machine.mvcc().files().map(|files| files.take_damage()) else {
             return;
         };
-        // The files of a former member are set aside.
+        // The files of a former member are set aside, and need no repair.
         if !self.snapshots.has_own_files(self.cx, self.machine) {
             return;
         }
         let repair = &mut self.repair;
-        damage.ranges.into_iter().for_each(|range| repair.reported.add(range));
+        for range in damage.ranges {
+            repair.reported.add(range);
+        }
         if let Some(reason) = damage.new {
             repair.has_new_damage = true;
             self.cx.counters.repairs.damages += 1;
@@ -266,10 +279,12 @@ impl<'a> RepairHandler<'a> {
         /// The number of ranges to examine in one call, if they need no fetch.
         const MAX_RANGES: usize = 16;
         let Self { cx, repair, machine, snapshots, .. } = self;
-        if !std::mem::replace(&mut repair.is_running, true) {
+        if !repair.is_running {
+            repair.is_running = true;
             repair.damaged.0.append(&mut repair.reported.0);
             repair.needs_snapshot |= std::mem::take(&mut repair.has_new_damage);
         }
+
         if let Some(fetch) = &mut repair.fetch
             && cx.now.since(fetch.sent_at) >= cx.settings.election
         {
@@ -277,6 +292,7 @@ impl<'a> RepairHandler<'a> {
             repair.has_silent_peer |= !fetch.is_freed;
             repair.ask(cx, machine.mvcc());
         }
+
         if repair.unsaved_bytes >= MAX_UNSAVED_REPAIR_BYTES && !snapshots.is_saving_repair() {
             snapshots.is_repair_unsaved = true;
             repair.is_paused = true;
@@ -289,6 +305,7 @@ impl<'a> RepairHandler<'a> {
                 repair.start_fetch(cx, machine.mvcc());
             }
         }
+
         if repair.fetch.is_none() && repair.damaged.is_empty() {
             repair.is_running = false;
             repair.ended += 1;
@@ -301,9 +318,11 @@ impl<'a> RepairHandler<'a> {
     /// Handles records that another member has sent for a repair.
     pub fn on_records(&mut self, from: NodeId, request: u64, records: &Bytes) {
         let Self { cx, repair, machine, .. } = self;
-        let is_current = |fetch: &&mut RepairFetch| fetch.peers.last() == Some(&from);
-        let fetch = repair.fetch.as_mut().filter(is_current);
-        let Some(fetch) = fetch.filter(|_| request == repair.last_request) else { return };
+        let Some(fetch) = &mut repair.fetch else { return };
+        if fetch.peers.last() != Some(&from) || request != repair.last_request {
+            return;
+        }
+
         let mut answered = 0;
         let mut restored = 0;
         let mut freed = 0;
@@ -319,6 +338,7 @@ impl<'a> RepairHandler<'a> {
             Some(from) == cx.role.leader && restored + freed == fetch.asked.len() as u64;
         repair.restored += restored;
         repair.needs_snapshot |= restored > 0;
+
         // A response can end early because of its size. Only then is the same peer asked again.
         if restored == 0 || answered == fetch.asked.len() {
             fetch.peers.pop();

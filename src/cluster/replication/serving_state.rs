@@ -8,10 +8,11 @@ use super::leadership::{LeaderHistory, refuse_transfer};
 use super::reads::{PendingReads, ReadWaiter};
 use super::retention::Retention;
 use super::value_reads::{ValueHandler, ValueReads};
+use super::writes::accept_write;
 use crate::base::sync::atomic::{Ordering, fence};
 use crate::base::time::Instant;
 use crate::cluster::consensus::Ticket;
-use crate::cluster::io::{Input, Output, Response};
+use crate::cluster::io::{DiskInput, Output, ReplicaInput, RequestInput, Response, SnapshotInput};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchHub;
 use crate::requests::{LeaseAgent, PendingWrites, WriteOwner};
@@ -20,7 +21,7 @@ use crate::state_machine::StateMachine;
 /// The part of a node that exists with and without a [`Replica`](super::Replica).
 pub struct ServingState {
     pub cx: Context,
-    /// The published state. That of a former member stays until a snapshot replaces it.
+    /// The published state. The state of a former member stays until a snapshot replaces it.
     pub machine: StateMachine,
     pub watch_hub: Arc<WatchHub>,
     pub retention: Retention,
@@ -51,69 +52,77 @@ impl ServingState {
         }
     }
 
-    /// Handles the request of a caller, or records the state of the disk.
-    ///
-    /// Returns the input if it concerns the replica.
-    pub fn handle(&mut self, input: Input) -> Option<Input> {
-        let Self { cx, writes, leases, disk, .. } = self;
-        match input {
-            Input::Persisted(ticket) => self.unsynced = self.unsynced.filter(|it| *it > ticket),
-            Input::DiskOverdue(is_overdue) => disk.set_overdue(cx, is_overdue),
-            Input::DiskFull(is_full) => disk.set_full(cx, is_full),
-            Input::FreeBytes(bytes) => disk.free_bytes = Some(bytes),
-            _ => {}
-        }
-        match input {
-            Input::Time => {}
-            Input::Write { request_id, payload, deadline } => {
-                ValueHandler::new(self).accept_write(request_id, payload, deadline);
+    /// Handles the request of a caller.
+    pub fn handle_request(&mut self, request: RequestInput) {
+        let Self { cx, writes, leases, .. } = self;
+        match request {
+            RequestInput::Write { request_id, payload, deadline } => {
+                accept_write(self, request_id, payload, deadline);
             }
-            Input::Values { request_id, missing, deadline } => {
+            RequestInput::Values { request_id, missing, deadline } => {
                 ValueHandler::new(self).read_values(request_id, missing, deadline);
             }
-            Input::Read { request_id, deadline } => {
+            RequestInput::Read { request_id, deadline } => {
                 self.reads.push(cx, ReadWaiter::Local { request_id, deadline });
             }
-            Input::Pin { request_id } => {
+            RequestInput::Pin { request_id } => {
                 let history = Box::new(self.machine.mvcc().pin_history());
                 cx.respond(request_id, Response::Pinned(history));
             }
-            Input::Inspect { request_id } => cx.respond(request_id, Response::Done),
-            Input::KeepAlive { request_id, lease, deadline } => {
+            RequestInput::Inspect { request_id } => cx.respond(request_id, Response::Done),
+            RequestInput::KeepAlive { request_id, lease, deadline } => {
                 leases.keep_alive(cx, request_id, lease, deadline);
             }
-            Input::OpenLease { request_id, opening, deadline } => {
+            RequestInput::OpenLease { request_id, opening, deadline } => {
                 leases.open(cx, writes, request_id, opening, deadline);
             }
-            Input::EndSessions { request_id } => {
+            RequestInput::EndSessions { request_id } => {
                 cx.is_closing = true;
                 leases.end_sessions(cx, writes, request_id);
             }
-            input => return Some(input),
         }
-        None
     }
 
-    /// Handles an input for the replica while there is none. Discards the I/O of a former one.
-    pub fn handle_without_replica(&mut self, input: Input) {
+    /// Records a report about the disk.
+    pub fn record_disk_report(&mut self, report: DiskInput) {
+        match report {
+            DiskInput::Persisted(ticket) => {
+                self.unsynced = self.unsynced.filter(|last_write| *last_write > ticket);
+            }
+            DiskInput::Overdue(is_overdue) => self.disk.set_overdue(&self.cx, is_overdue),
+            DiskInput::Full(is_full) => self.disk.set_full(&self.cx, is_full),
+            DiskInput::FreeBytes(bytes) => self.disk.free_bytes = Some(bytes),
+        }
+    }
+
+    /// Handles an input for the replica while the node has none.
+    ///
+    /// The results of I/O that a former replica has started are discarded.
+    pub fn handle_without_replica(&mut self, input: ReplicaInput) {
         match input {
-            Input::TransferLeadership { request_id, .. } => {
+            ReplicaInput::Deliver(_) => self.cx.counters.dropped.identity += 1,
+            ReplicaInput::TransferLeadership { request_id, .. } => {
                 refuse_transfer(&mut self.cx, request_id);
             }
-            Input::ValuesRead { read, result } => {
+            ReplicaInput::ValuesRead { read, result } => {
                 let outcome = ValueHandler::new(self).on_read(read, result, None);
                 assert!(outcome.is_none(), "the reads of a replica end with it");
             }
-            Input::StageReady { machine, .. } => self.cx.push(Output::DropState(machine)),
-            Input::Deliver(_) => self.cx.counters.dropped.identity += 1,
-            _ => {}
+            ReplicaInput::Snapshot(report) => {
+                // Dropping a large state is too slow for the event loop.
+                if let SnapshotInput::StageReady { machine, .. } = report {
+                    self.cx.push(Output::DropState(machine));
+                }
+            }
+            ReplicaInput::Unreachable(_) | ReplicaInput::Gone { .. } | ReplicaInput::Scrubbed => {}
         }
     }
 
-    /// Passes the response to a write to its owner. It can wait for values until `deadline`.
+    /// Passes the response to a write to its owner. Missing values are read until `deadline`.
     pub fn complete_write(&mut self, owner: WriteOwner, response: Response, deadline: Instant) {
-        self.writes.failed +=
-            u64::from(owner.is_caller() && matches!(response, Response::Failed(_)));
+        if owner.is_caller() && matches!(response, Response::Failed(_)) {
+            self.writes.failed += 1;
+        }
         match owner {
             WriteOwner::Internal | WriteOwner::Announcement | WriteOwner::MemberChange => {}
             WriteOwner::Caller(request_id) => {
@@ -162,14 +171,14 @@ impl ServingState {
         }
     }
 
-    /// Replaces the state with that of another cluster.
+    /// Replaces the state with the state of another cluster.
     pub fn change_cluster(&mut self, machine: StateMachine) -> Result<()> {
         let goes_back = machine.mvcc().revision() < self.machine.mvcc().revision();
         self.cx.counters.installed_snapshots += 1;
         self.cx.push(Output::DropState(Box::new(self.machine.replace(machine))));
         self.machine.publish();
         self.retention = Retention::new(self.cx.settings.retention);
-        // A watcher either is counted now, or starts from the new state.
+        // The fence ensures that a new watcher is either counted below, or sees the new state.
         fence(Ordering::SeqCst);
         if goes_back && self.watch_hub.watcher_count() > 0 {
             let text = "the node has joined another cluster with a lower revision, where its \

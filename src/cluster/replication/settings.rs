@@ -21,7 +21,7 @@ pub struct ReplicaSettings {
     pub snapshot_count: u64,
     pub snapshot_log_bytes: u64,
     pub snapshot_catchup_entries: u64,
-    /// The space that a disk keeps free in addition to that for the next snapshot.
+    /// The space that a disk keeps free in addition to the space for the next snapshot.
     pub disk_margin_bytes: u64,
     pub value_memory_bytes: u64,
     pub scrub_interval: Duration,
@@ -38,7 +38,7 @@ pub struct ReplicaSettings {
     /// The maximum number of changes that one entry makes. It must be the same on all members. Only
     /// tests use another value than [`MAX_CHANGES`](crate::state_machine::MAX_CHANGES).
     pub max_changes: usize,
-    /// The maximum number of origins of clients, which likewise only tests change.
+    /// The maximum number of origins of clients. Only tests change it.
     pub max_origins: usize,
     pub name: String,
     /// The address of this member, if its configuration sets one.
@@ -56,8 +56,9 @@ pub struct ReplicaSettings {
     pub invitation_ttl: Duration,
     /// Zero if this member takes no part in state checks, except to respond.
     pub state_check_interval: Duration,
-    /// The formats that the program supports, and those of them to which this member agrees.
+    /// The formats that the program supports.
     pub formats: FormatRange,
+    /// The supported formats to which this member agrees that the cluster rises.
     pub agreed_formats: FormatRange,
 }
 

@@ -6,8 +6,9 @@
 //! | the next entry | that entry and all later ones | the member heals, or halts |
 //! | a new write | its proposal | the write is refused, and never logged |
 //!
-//! In the log, a write that needs a value that no member has would stop all members. A read that
-//! fails is repeated once, after the repair that it has caused (`repair.rs`).
+//! A new write reads its values before it is proposed, because a logged write that needs a value
+//! that no member has would stop all members. A read that fails is repeated once, after the repair
+//! that it has caused (`repair.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,6 +17,9 @@ use bytes::{Bytes, BytesMut};
 use super::ServingState;
 use super::client_responses::ClientResponses;
 use super::context::Context;
+#[cfg(any(test, feature = "internals"))]
+use super::inspect::BoundedSize;
+use super::writes::queue_write;
 use crate::base::entry::{Entry, EntryPages};
 use crate::base::time::Instant;
 use crate::cluster::io::{Output, RequestId, Response, ValueRead};
@@ -37,13 +41,27 @@ pub struct ValueReads {
     waiters: BTreeMap<u64, PendingValues>,
     /// The reads that have not started.
     queued: VecDeque<Box<ValueRead>>,
-    /// The reads that have failed, each with the number of repairs that must end first. These
-    /// numbers never decrease.
-    parked: VecDeque<(u64, Box<ValueRead>)>,
+    /// The reads that have failed, and wait for a repair. `awaited_repairs` never decreases.
+    parked: VecDeque<ParkedRead>,
     running: usize,
     last_id: u64,
-    /// The read for which the next entry waits, and since when it waits.
-    pub entry: Option<(u64, Instant)>,
+    /// Set while the next committed entry waits for values.
+    pub entry: Option<WaitingEntry>,
+}
+
+/// A read that has failed, and is repeated after a repair.
+#[derive(Debug)]
+struct ParkedRead {
+    /// The number of repairs that must have ended before the read is repeated.
+    awaited_repairs: u64,
+    read: Box<ValueRead>,
+}
+
+/// The wait of a committed entry for its values.
+#[derive(Clone, Copy, Debug)]
+pub struct WaitingEntry {
+    read_id: u64,
+    pub since: Instant,
 }
 
 #[derive(Debug)]
@@ -59,7 +77,8 @@ enum ValueWaiter {
     Read(RequestId),
     AppliedWrite(RequestId),
     Entry,
-    /// The response that this member keeps for a client. A rewrite can discard its values.
+    /// The response that this member keeps for a client. Its values are read now, because a rewrite
+    /// of the history files can discard them.
     KeptResponse(ClientWrite),
     UnloggedWrite {
         request_id: RequestId,
@@ -76,7 +95,9 @@ impl ValueReads {
         deadline: Option<Instant>,
         mut read: Box<ValueRead>,
     ) -> u64 {
-        deadline.into_iter().for_each(|at| cx.deadlines.add(at));
+        if let Some(deadline) = deadline {
+            cx.deadlines.add(deadline);
+        }
         self.last_id += 1;
         read.id = self.last_id;
         self.waiters.insert(read.id, PendingValues { waiter, deadline, has_failed: false });
@@ -95,7 +116,7 @@ impl ValueReads {
     /// Starts queued reads, as far as there is room.
     pub fn start(&mut self, cx: &mut Context) {
         while let Some(next) = self.queued.front() {
-            let is_for_entry = self.entry.is_some_and(|(id, _)| id == next.id);
+            let is_for_entry = self.entry.is_some_and(|entry| entry.read_id == next.id);
             if self.running + usize::from(!is_for_entry) >= MAX_VALUE_READS {
                 return;
             }
@@ -106,57 +127,57 @@ impl ValueReads {
 
     /// Ends the wait of the next entry, because the state or the log is replaced.
     pub fn cancel_entry(&mut self) {
-        if let Some((id, _)) = self.entry.take() {
+        if let Some(WaitingEntry { read_id: id, .. }) = self.entry.take() {
             self.waiters.remove(&id);
             self.queued.retain(|read| read.id != id);
-            self.parked.retain(|(_, read)| read.id != id);
+            self.parked.retain(|parked| parked.read.id != id);
         }
     }
 
     /// Drops the reads of a replica that ends. The other reads no longer wait for its repairs.
     pub fn on_replica_ended(&mut self) {
         self.cancel_entry();
-        self.waiters.retain(|_, it| !matches!(it.waiter, ValueWaiter::KeptResponse(_)));
+        self.waiters.retain(|_, pending| !matches!(pending.waiter, ValueWaiter::KeptResponse(_)));
         self.queued.retain(|read| self.waiters.contains_key(&read.id));
         self.resume(u64::MAX);
     }
 
     /// Repeats the reads whose damage the first `ended` repairs have handled.
     pub fn resume(&mut self, ended: u64) {
-        let count = self.parked.partition_point(|(awaited, _)| *awaited <= ended);
+        let count = self.parked.partition_point(|parked| parked.awaited_repairs <= ended);
         let waiting = self.parked.split_off(count);
-        for (_, read) in std::mem::replace(&mut self.parked, waiting) {
+        for ParkedRead { read, .. } in std::mem::replace(&mut self.parked, waiting) {
             self.enqueue(read);
         }
     }
 
     /// Fails the requests whose deadline has passed.
     pub fn expire(&mut self, cx: &mut Context) {
-        let mut is_late =
-            |pending: &PendingValues| pending.deadline.is_some_and(|at| cx.has_passed(at));
-        let late: Vec<u64> =
-            self.waiters.iter().filter(|it| is_late(it.1)).map(|it| *it.0).collect();
-        for pending in late.iter().filter_map(|id| self.waiters.remove(id)) {
+        let mut late = Vec::new();
+        for (id, pending) in &self.waiters {
+            if pending.deadline.is_some_and(|deadline| cx.has_passed(deadline)) {
+                late.push(*id);
+            }
+        }
+        for id in late {
+            let pending = self.waiters.remove(&id).expect("the waiter was just found");
             let text = "the deadline passed before the values were read from the disk";
             pending.waiter.fail(cx, Error::new(ErrorKind::Timeout, text));
         }
         self.queued.retain(|read| self.waiters.contains_key(&read.id));
-        self.parked.retain(|(_, read)| self.waiters.contains_key(&read.id));
+        self.parked.retain(|parked| self.waiters.contains_key(&parked.read.id));
     }
 
     /// Appends the sizes and limits of the queues.
     #[cfg(any(test, feature = "internals"))]
-    pub fn sizes(&self, out: &mut Vec<crate::cluster::replication::inspect::BoundedSize>) {
+    pub fn sizes(&self, out: &mut Vec<BoundedSize>) {
         let waiting = self.queued.len() + self.parked.len();
         let sizes = [
             ("running reads of values", self.running, MAX_VALUE_READS),
             ("waiting reads of values", waiting, self.waiters.len()),
             ("waiters of reads of values", self.waiters.len(), waiting + self.running),
         ];
-        out.extend(
-            sizes
-                .map(|it| crate::cluster::replication::inspect::BoundedSize::new(it.0, it.1, it.2)),
-        );
+        out.extend(sizes.map(|(name, value, limit)| BoundedSize::new(name, value, limit)));
     }
 }
 
@@ -179,7 +200,7 @@ impl ValueWaiter {
 /// The repair for which a failed read can wait.
 #[derive(Clone, Copy, Debug)]
 pub struct AwaitedRepair {
-    /// The number of repairs that will then have ended.
+    /// The number of repairs that will have ended when this repair ends.
     pub count: u64,
     /// Whether waiting cannot help a read that has failed before.
     pub is_hopeless: bool,
@@ -202,8 +223,8 @@ pub struct ValueHandler<'a> {
 }
 
 impl<'a> ValueHandler<'a> {
-    pub fn new(node: &'a mut ServingState) -> Self {
-        let ServingState { cx, machine, writes, values, .. } = node;
+    pub fn new(serving: &'a mut ServingState) -> Self {
+        let ServingState { cx, machine, writes, values, .. } = serving;
         Self { cx, machine, writes, values }
     }
 
@@ -222,7 +243,8 @@ impl<'a> ValueHandler<'a> {
         deadline: Instant,
     ) {
         if !(self.machine.mvcc().may_have_stubs() && response.has_stubs()) {
-            return self.cx.respond(request_id, response);
+            self.cx.respond(request_id, response);
+            return;
         }
         self.add_read(ValueWaiter::AppliedWrite(request_id), Some(deadline), response);
     }
@@ -244,7 +266,7 @@ impl<'a> ValueHandler<'a> {
             let stubs = self.machine.missing_values(next);
             if !stubs.is_empty() {
                 let id = self.add_read(ValueWaiter::Entry, None, Response::Values(stubs));
-                self.values.entry = Some((id, self.cx.now));
+                self.values.entry = Some(WaitingEntry { read_id: id, since: self.cx.now });
             }
         }
         self.values.entry.is_none()
@@ -261,17 +283,15 @@ impl<'a> ValueHandler<'a> {
         self.values.add(self.cx, waiter, deadline, read)
     }
 
-    /// Accepts the write of a caller, after it has read the values that the write can need.
-    pub fn accept_write(&mut self, request_id: RequestId, payload: BytesMut, deadline: Instant) {
-        let body = || Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]);
-        let may_need =
-            self.machine.mvcc().may_have_stubs() && Command::encoded_may_need_values(&payload);
-        let command = may_need.then(|| decode_request(body()).ok()).flatten();
-        let ranges = command.map(|(command, _)| command.needed_values()).unwrap_or_default();
+    /// Reads the values that the new write of a caller can need, and then queues the write.
+    pub fn prepare_write(&mut self, request_id: RequestId, payload: BytesMut, deadline: Instant) {
+        let body = Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]);
+        let ranges =
+            decode_request(body).map(|(command, _)| command.needed_values()).unwrap_or_default();
         self.check_write(request_id, payload, StubSearch::new(ranges), deadline);
     }
 
-    /// Reads the next values that a write can need, or proposes it if none is left.
+    /// Reads the next values that a write can need, or queues the write if no value is left.
     fn check_write(
         &mut self,
         request_id: RequestId,
@@ -280,21 +300,20 @@ impl<'a> ValueHandler<'a> {
         deadline: Instant,
     ) {
         let stubs = search.step(self.machine.mvcc());
-        // Even a read of nothing lets other work run before the search continues.
+        // An incomplete search starts a read even without stubs, so that other work can run before
+        // the search continues.
         if (!stubs.is_empty() || !search.is_complete()) && self.machine.mvcc().files().is_some() {
             EntryPages::detach(&mut payload);
             let waiter = ValueWaiter::UnloggedWrite { request_id, payload, search };
             self.add_read(waiter, Some(deadline), Response::Values(stubs));
-        } else if let Err(error) =
-            self.writes.push(self.cx, WriteOwner::Caller(request_id), payload, deadline)
-        {
-            self.cx.respond(request_id, Response::Failed(error));
+        } else {
+            queue_write(self.cx, self.writes, request_id, payload, deadline);
         }
     }
 
-    /// Fails the job in a response whose value is lost.
+    /// Fails the claimed job in a response if the value of the job is lost.
     ///
-    /// The consumer would only release it, so the job would stay first and block its queue.
+    /// The consumer would only release the job, so the job would stay first and block its queue.
     fn fail_claimed_job(&mut self, response: &Response) {
         if let Response::Applied(CommandResponse::Claimed { revision, job: Some(job) }) = response
             && let Some(failure) = job.lost_value_failure(*revision, &self.machine.mvcc().view())
@@ -307,7 +326,7 @@ impl<'a> ValueHandler<'a> {
         }
     }
 
-    /// Handles a read that has ended. A node that is no member has no `repair`.
+    /// Handles a read that has ended. `repair` is set if the read has failed on a member.
     pub fn on_read(
         &mut self,
         read: Box<ValueRead>,
@@ -320,11 +339,21 @@ impl<'a> ValueHandler<'a> {
             && result.as_ref().is_err_and(|error| !error.is_too_large())
         {
             let may_wait = matches!(pending.waiter, ValueWaiter::Entry) && !repair.is_hopeless;
-            if !std::mem::replace(&mut pending.has_failed, true) || may_wait {
-                self.values.parked.push_back((repair.count, read));
+            let is_first_failure = !pending.has_failed;
+            pending.has_failed = true;
+            if is_first_failure || may_wait {
+                debug_assert!(
+                    self.values
+                        .parked
+                        .back()
+                        .is_none_or(|last| last.awaited_repairs <= repair.count),
+                    "the parked reads are ordered by the repair that they await"
+                );
+                self.values.parked.push_back(ParkedRead { awaited_repairs: repair.count, read });
                 return None;
             }
         }
+
         let pending = self.values.waiters.remove(&read.id).expect("the waiter was just found");
         let PendingValues { waiter, deadline, .. } = pending;
         match (waiter, result, read.response) {

@@ -1,17 +1,27 @@
-//! The way of the pending writes (`requests/writes.rs`) to the log: a follower forwards them, and
-//! the leader proposes them.
+//! The way of a write from its caller to the log.
+//!
+//! [`accept_write`] adds a new write to the pending writes (`requests/writes.rs`). At the end of
+//! the iteration, a follower forwards the pending writes, and the leader proposes them.
+//!
+//! The leader sends no response to a forwarded write. The follower responds to its caller when it
+//! applies the entry itself, because every member computes the same result. So no response can be
+//! lost or come from a deposed leader, and the caller can read its write on the same member. A
+//! response from the leader would arrive one network transfer earlier, but would need a table of
+//! callers on the leader, and a second way to respond.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::Replica;
 use super::ServingState;
 use super::context::Context;
 use super::disk::DiskState;
 use super::lease_clock::LeaseTicker;
+use super::value_reads::ValueHandler;
 use crate::base::ids::{Index, Term};
+use crate::base::time::Instant;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
-use crate::cluster::io::Response;
+use crate::cluster::io::{RequestId, Response};
 use crate::config::MAX_REQUEST_BYTES;
 use crate::requests::{AgentContext, PendingWrite, PendingWrites, WriteOwner};
 use crate::state_machine::{Command, StateMachine, decode_command, encoded_format};
@@ -25,13 +35,50 @@ const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES + 512;
 /// The maximum size of this node's own writes in one proposal, in bytes.
 const MAX_PROPOSAL_BYTES: usize = 4 << 20;
 
+/// Accepts the new write of a caller.
+///
+/// Most writes become pending at once. A write that can need values from the disk waits until this
+/// member has read them (see `value_reads.rs`).
+pub fn accept_write(
+    serving: &mut ServingState,
+    request_id: RequestId,
+    payload: BytesMut,
+    deadline: Instant,
+) {
+    if serving.machine.mvcc().may_have_stubs() && Command::encoded_may_need_values(&payload) {
+        ValueHandler::new(serving).prepare_write(request_id, payload, deadline);
+    } else {
+        queue_write(&mut serving.cx, &mut serving.writes, request_id, payload, deadline);
+    }
+}
+
+/// Adds the write of a caller to the pending writes, or fails the request if they refuse it.
+pub fn queue_write(
+    cx: &mut Context,
+    writes: &mut PendingWrites,
+    request_id: RequestId,
+    payload: BytesMut,
+    deadline: Instant,
+) {
+    if let Err(error) = writes.push(cx, WriteOwner::Caller(request_id), payload, deadline) {
+        cx.respond(request_id, Response::Failed(error));
+    }
+}
+
 /// What this leader has yet to propose, apart from its own writes.
 #[derive(Debug, Default)]
 pub struct Proposals {
     pub forwarded: ForwardedWrites,
-    /// The last step of a large command that this leader has proposed: the term, and the index of
-    /// the entry before the step. It prevents proposing a step twice.
-    continued: Option<(Term, Index)>,
+    /// The last step of a large command that this leader has proposed. No step is proposed twice.
+    continued: Option<CommandStep>,
+}
+
+/// Identifies one step of a command that takes several log entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct CommandStep {
+    term: Term,
+    /// The index of the entry before the step.
+    after: Index,
 }
 
 /// The writes that other members forwarded to this leader, for the next proposal.
@@ -54,8 +101,8 @@ pub struct WriteHandler<'a> {
 }
 
 impl<'a> WriteHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, disk, writes, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, disk, writes, .. } = serving;
         let Replica { consensus, proposals, lease_clock, .. } = replica;
         Self { cx, machine, disk, writes, consensus, proposals, lease_clock }
     }
@@ -82,7 +129,8 @@ impl<'a> WriteHandler<'a> {
                     && !command.is_from_leader()
             });
             match valid {
-                // The sender has applied a raise before this leader, and sends the write again.
+                // Ignore a write in a format that this leader has not reached yet. The sender has
+                // applied the raise of the format first, and sends the write again.
                 Some(_) if encoded_format(&payload) > Some(self.cx.format) => {}
                 // Ignore the write. This leader also reports the full disks to all members, and the
                 // member that forwarded the write then fails it.
@@ -98,14 +146,15 @@ impl<'a> WriteHandler<'a> {
 
     /// Proposes the next step of a command that takes several log entries, if this member leads.
     pub fn continue_command(&mut self) {
-        let step = self.machine.unfinished_since().map(|index| (self.cx.role.term, index));
-        if step.is_none() || step == self.proposals.continued || !self.cx.is_leader() {
+        let Some(after) = self.machine.unfinished_since() else { return };
+        let step = CommandStep { term: self.cx.role.term, after };
+        if self.proposals.continued == Some(step) || !self.cx.is_leader() {
             return;
         }
         let payload = self.cx.encode_once(&Command::Continue);
         // If the log rejects the entry, the next tick tries again.
         if self.consensus.propose(vec![payload]).is_ok() {
-            self.proposals.continued = step;
+            self.proposals.continued = Some(step);
         }
     }
 
@@ -145,7 +194,7 @@ impl<'a> WriteHandler<'a> {
         }
     }
 
-    /// Returns the next unsent writes. Those of callers wait until a new cluster is open.
+    /// Returns the next unsent writes. The writes of callers wait until a new cluster is open.
     fn next_batch(&mut self, max_bytes: usize) -> Vec<Bytes> {
         let is_open = self.cx.is_open;
         let may_send = |_, write: &PendingWrite| is_open || !waits_until_open(write);
@@ -159,6 +208,7 @@ impl<'a> WriteHandler<'a> {
             std::mem::take(&mut self.proposals.forwarded);
         let reads_clock = reads_clock || own.iter().any(Command::encoded_reads_clock);
         batch.extend(own);
+
         let demand = &self.machine.tick_demand();
         let advance = self.lease_clock.advance_for_batch(self.cx.now, demand, reads_clock);
         if let Some(advance) = advance {
@@ -167,6 +217,7 @@ impl<'a> WriteHandler<'a> {
         if batch.is_empty() {
             return false;
         }
+
         if self.consensus.propose(batch).is_err() {
             // Forwarded writes are dropped here. Their senders send them again.
             self.writes.on_batch_rejected();
@@ -190,9 +241,7 @@ fn waits_until_open(write: &PendingWrite) -> bool {
 mod tests {
     use super::*;
     use crate::base::ids::{BootId, Incarnation, NodeId, Revision};
-    use crate::base::time::Instant;
     use crate::cluster::replication::context::tests::context;
-    use crate::requests::RequestId;
     use crate::state_machine::{MemberChange, Origin};
 
     /// BST-22

@@ -114,12 +114,14 @@ struct DoubleBarrierKeys {
 impl DoubleBarrierKeys {
     async fn enter(self, session_ref: &SessionRef, context: &CallContext) -> Result<BarrierGuard> {
         // The name of the entry contains the count, which later participants compare with theirs.
-        let suffix = self.suffix();
-        let require_absent = Some(self.ready_key.clone());
-        let options = EnterOptions { suffix, require_absent, ..EnterOptions::default() };
+        let options = EnterOptions {
+            suffix: self.suffix(),
+            require_absent: Some(self.ready_key.clone()),
+            ..EnterOptions::default()
+        };
         let guard = loop {
             match self.queue.enter(session_ref, &options, context).await {
-                // The ready key exists.
+                // The ready key exists. Delete it if it is left over from an earlier round.
                 Err(error) if error.is_conflict() => {
                     if !self.delete_ready_key().await? {
                         return Err(self.full_error());
@@ -128,11 +130,13 @@ impl DoubleBarrierKeys {
                 result => break result?,
             }
         };
+
         if let Some(error) = self.rejection(guard.entry(), guard.token()).await? {
             // If this fails, the node deletes the entry in the background.
-            drop(guard.leave(context).await);
+            let _ = guard.leave(context).await;
             return Err(error);
         }
+
         loop {
             let (revision, others) = self.all_others(guard.entry()).await?;
             if let Some(kv) = self.read_ready_key().await? {
@@ -154,19 +158,20 @@ impl DoubleBarrierKeys {
     /// Returns why the participant that entered at `create_revision` is rejected, if it is.
     ///
     /// This depends only on the participants that were in the barrier just before that revision.
-    /// All members read the same ones, so no more than `count` participants can continue.
+    /// All members read the same entries, so no more than `count` participants can continue.
     async fn rejection(
         &self,
         own: &WaitQueueEntry,
         create_revision: Revision,
     ) -> Result<Option<Error>> {
-        let [then, now] = [Selection::OlderAt(create_revision), Selection::Older(create_revision)]
-            .map(|selection| [(&self.queue.directory, selection)]);
-        let before = match own.inspect(&then, ReadMode::Waiting).await {
-            Err(error) if error.is_compacted() => own.inspect(&now, ReadMode::Waiting).await,
+        let older_then = [(&self.queue.directory, Selection::OlderAt(create_revision))];
+        let older_now = [(&self.queue.directory, Selection::Older(create_revision))];
+        let before = match own.inspect(&older_then, ReadMode::Waiting).await {
+            Err(error) if error.is_compacted() => own.inspect(&older_now, ReadMode::Waiting).await,
             result => result,
         };
         let before = before?.into_entries();
+
         let suffix = self.suffix();
         if let Some(other) = before.iter().find(|kv| !kv.key().ends_with(suffix.as_bytes())) {
             let count = entry_suffix(other).unwrap_or("an unknown number");
@@ -192,6 +197,7 @@ impl DoubleBarrierKeys {
         if older.len() < needed {
             return Ok((revision, None));
         }
+
         let mut others = Vec::with_capacity(older.len());
         for kv in older {
             if self.rejection(own, kv.create_revision()).await?.is_none() {
@@ -232,7 +238,8 @@ impl DoubleBarrierKeys {
         let Some(ready) = self.read_ready_key().await? else { return Ok(true) };
         // If the barrier is empty now, it stays empty until the ready key is deleted, because that
         // key prevents participants from entering.
-        if self.queue.first(ReadMode::Waiting).await?.1.is_some() {
+        let (_, first) = self.queue.first(ReadMode::Waiting).await?;
+        if first.is_some() {
             return Ok(false);
         }
         let same = Compare::create_revision(self.ready_key.clone()).equals(ready.create_revision());
@@ -254,7 +261,7 @@ impl DoubleBarrierKeys {
         }
         if is_last {
             // If this fails, the next call of `enter` deletes the ready key.
-            drop(self.delete_ready_key().await);
+            let _ = self.delete_ready_key().await;
         }
         Ok(())
     }

@@ -22,9 +22,11 @@ fn a_release_lets_all_waiting_callers_pass() {
     // A barrier with a longer name is independent.
     block_on(store.barrier("b2").hold()).unwrap();
     let mut waiting = [(); 3].map(|()| barrier.pass());
-    assert!(waiting.iter_mut().all(|it| notify_and_poll(&node, it).is_none()));
+    assert!(waiting.iter_mut().all(|call| notify_and_poll(&node, call).is_none()));
     assert!(block_on(barrier.release()).unwrap());
-    waiting.iter_mut().for_each(|it| notify_and_poll(&node, it).unwrap().unwrap());
+    for call in &mut waiting {
+        notify_and_poll(&node, call).unwrap().unwrap();
+    }
     assert!(!block_on(barrier.release()).unwrap());
     let mut other = store.barrier("b2").pass().timeout(Duration::from_secs(1));
     assert!(notify_and_poll(&node, &mut other).is_none());
@@ -44,6 +46,7 @@ fn callers_pass_even_if_the_barrier_is_held_again() {
     block_on(barrier.release()).unwrap();
     block_on(barrier.hold()).unwrap();
     notify_and_poll(&node, &mut waiting).unwrap().unwrap();
+
     // Callers also pass if the release is compacted before they read it.
     let mut waiting = barrier.pass();
     assert!(notify_and_poll(&node, &mut waiting).is_none());
@@ -82,6 +85,7 @@ fn a_hold_checks_its_session() {
     assert!(block_on(barrier.hold_with(&foreign)).unwrap_err().is_invalid());
     assert!(block_on(store.queue("q").claim(&foreign)).unwrap_err().is_invalid());
     block_on(barrier.release()).unwrap();
+
     // Requests with a lost session fail: the cluster rejects the lease of `revoked`, and this
     // member detects that `session` has expired.
     let revoked = open_session(&store);
@@ -93,6 +97,7 @@ fn a_hold_checks_its_session() {
         node.advance_clock(Duration::from_secs(5));
     }
     assert!(all_keys(&store).is_empty());
+
     let late = open_session(&store);
     // After an unknown outcome, the barrier may be held. A retry cannot tell which caller holds it.
     node.set_response(FakeResponse::UnknownOutcome);
@@ -119,12 +124,14 @@ fn all_enter_together_and_leave_together() {
         let second = notify_and_poll(&node, &mut entering[1]).unwrap().unwrap();
         assert!(!first.is_lost());
         let mut leaving = [second, first].map(BarrierGuard::leave);
-        assert!(leaving.iter_mut().all(|it| notify_and_poll(&node, it).is_none()));
+        assert!(leaving.iter_mut().all(|call| notify_and_poll(&node, call).is_none()));
         // No participant enters while another one is still in the barrier.
         assert!(block_on(barrier.enter(&session)).unwrap_err().is_conflict());
         assert_eq!(all_keys(&store).len(), 2);
         assert!(block_on(third.leave()).unwrap());
-        leaving.iter_mut().for_each(|it| assert!(notify_and_poll(&node, it).unwrap().unwrap()));
+        for call in &mut leaving {
+            assert!(notify_and_poll(&node, call).unwrap().unwrap());
+        }
         assert!(all_keys(&store).is_empty(), "HLP-1: {:?}", all_keys(&store));
     }
 }
@@ -310,6 +317,7 @@ fn participants_do_not_wait_for_a_dead_one() {
     assert!(notify_and_poll(&node, &mut dead).unwrap().unwrap_err().is_lost());
     let mut first = barrier.enter(&mine);
     assert!(notify_and_poll(&node, &mut first).is_none());
+
     // If a participant dies after the barrier has opened, the others do not wait for it to leave.
     let other = open_session(&store);
     let second = block_on(barrier.enter(&other)).unwrap();
@@ -318,6 +326,7 @@ fn participants_do_not_wait_for_a_dead_one() {
     block_on(other.close()).unwrap();
     assert!(second.is_lost() && notify_and_poll(&node, &mut leaving).unwrap().unwrap());
     assert!(!block_on(second.leave()).unwrap());
+
     // If all participants die, the remaining ready key does not prevent others from entering.
     let one = open_session(&store);
     let two = open_session(&store);

@@ -92,8 +92,11 @@ impl Leader {
     }
 
     fn from_key_value(kv: &KeyValue) -> Self {
-        let bytes = Bytes::copy_from_slice;
-        Self { token: kv.create_revision(), value: bytes(kv.value()), key: bytes(kv.key()) }
+        Self {
+            token: kv.create_revision(),
+            value: Bytes::copy_from_slice(kv.value()),
+            key: Bytes::copy_from_slice(kv.key()),
+        }
     }
 }
 
@@ -281,7 +284,8 @@ impl Election {
 
 /// Returns the first candidate, with a linearizable read.
 async fn first(queue: &WaitQueue, context: &CallContext) -> Result<Option<KeyValue>> {
-    Ok(queue.first(ReadMode::Linearizable(context)).await?.1)
+    let (_, first) = queue.first(ReadMode::Linearizable(context)).await?;
+    Ok(first)
 }
 
 async fn campaign(
@@ -296,9 +300,11 @@ async fn campaign(
     let mut guard = queue.enter(session_ref, &options, context).await?;
     loop {
         let entry = guard.entry();
-        let queries = [Selection::Predecessor(entry.token()), Selection::Newer(entry.token())];
-        let view =
-            entry.inspect(&queries.map(|it| (&queue.directory, it)), ReadMode::Waiting).await?;
+        let queries = [
+            (&queue.directory, Selection::Predecessor(entry.token())),
+            (&queue.directory, Selection::Newer(entry.token())),
+        ];
+        let view = entry.inspect(&queries, ReadMode::Waiting).await?;
         let Some(predecessor) = view.entries[0].first().map(key_range) else { break };
         let revision = view.revision;
         if !is_outranked(&view.into_entries(), priority) {
@@ -307,7 +313,9 @@ async fn campaign(
             changed.or_event(watch, is_outranking)?.await?;
             continue;
         }
-        // The transaction that creates the new entry also deletes the old one.
+
+        // A newer candidate has a higher priority, so move to the end of the queue. The transaction
+        // that creates the new entry also deletes the old one.
         options.replaces = Some(Arc::clone(entry));
         let moved = queue.enter(session_ref, &options, context).await;
         options.replaces = None;
@@ -348,8 +356,8 @@ fn priority_suffix(priority: u32) -> String {
 
 /// Returns the priority in the name of a key, or 0 if there is none.
 fn priority_of(key: &[u8]) -> u32 {
-    let digits = key.len() - key.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
-    let (before, digits) = key.split_at(digits);
+    let digit_count = key.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+    let (before, digits) = key.split_at(key.len() - digit_count);
     if !before.ends_with(b"-p") {
         return 0;
     }

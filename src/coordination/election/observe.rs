@@ -95,11 +95,14 @@ impl Observer {
     /// Replaces all candidates with those in `kvs`.
     fn replace_candidates(&mut self, kvs: &[KeyValue]) {
         self.candidates.clear();
-        kvs.iter().for_each(|kv| self.update(kv));
+        for kv in kvs {
+            self.update(kv);
+        }
         self.report_change();
     }
 
-    /// Applies a put or a deletion. The key of a deletion has no lease, so it is no candidate.
+    /// Applies a put or a deletion. A deleted key has no lease, so it does not count as a
+    /// candidate.
     fn update(&mut self, kv: &KeyValue) {
         if is_wait_queue_entry(&self.directory, kv) {
             self.candidates.insert(kv.key().to_vec(), kv.detached());
@@ -131,7 +134,9 @@ impl Pull for Observer {
             match self.watcher.try_pull(waker) {
                 PullResult::Item(batch) => {
                     for events in batch.revisions() {
-                        events.iter().for_each(|event| self.update(event.kv()));
+                        for event in events {
+                            self.update(event.kv());
+                        }
                         self.report_change();
                     }
                 }

@@ -110,7 +110,7 @@ impl Leadership {
         let output = self.guard.run_unless(self.outranked(), work(&self)).await;
         if !self.is_lost() {
             // If this fails, the node deletes the key in the background.
-            drop(self.resign().await);
+            let _ = self.resign().await;
         }
         output
     }

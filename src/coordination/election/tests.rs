@@ -114,6 +114,7 @@ fn resign_deletes_only_the_leaders_own_key() {
     assert!(!lead.resign().wait().unwrap());
     assert!(!node.take_log().iter().any(|line| line.starts_with("write")));
     assert!(lead.store().txn().then(Op::put("k", "1")).wait().unwrap_err().is_lost());
+
     // A key that another client has created stays.
     let lead = elect(&store, &session, "two");
     store.delete(lead.key().clone()).wait().unwrap();
@@ -147,6 +148,7 @@ fn an_observer_returns_every_change_in_order() {
     assert_eq!(observed_values(&node, &mut observer), ["uno", "two", "-", "three", "-"]);
     let first = late.into_iter().next().unwrap().unwrap();
     assert!(matches!(first, Observed::Elected(leader) if leader.value == "three"));
+
     // For each transaction, an observer returns only the leader after the whole transaction.
     let leases = [5, 6, 7].map(LeaseId::new);
     for id in leases {
@@ -155,10 +157,11 @@ fn an_observer_returns_every_change_in_order() {
     let [five, six, seven] = leases
         .map(|id| move |value| Op::put(reserved(&format!("#election/e/{id}")), value).lease(id));
     store.txn().then((six("b"), five("a"))).wait().unwrap();
-    let handed =
+    let hand_over =
         (Op::delete(reserved("#election/e/5")), Op::delete(reserved("#election/e/6")), seven("c"));
-    store.txn().then(handed).wait().unwrap();
+    store.txn().then(hand_over).wait().unwrap();
     assert_eq!(observed_values(&node, &mut observer), ["a", "c"]);
+
     node.watch_hub().shut_down();
     let end = observer.next().wait().unwrap();
     assert!(matches!(end, Err(WatchEnd::Closed)));
@@ -198,6 +201,7 @@ fn a_leadership_is_resumed_with_its_lease() {
     let resumed = election.resume(&new_session, key.clone(), token).wait().unwrap();
     resumed.proclaim("two").wait().unwrap();
     resumed.store().txn().then(Op::put("k", "1")).wait().unwrap();
+
     // `resume` fails with another revision, another key or another lease.
     let other = open_session(&store);
     for refused in [
@@ -252,6 +256,7 @@ fn an_outranked_leader_is_notified_and_waiting_candidates_move_back() {
     assert!(poll_once(&mut third).is_none());
     notify_and_poll(&node, &mut outranked).unwrap();
     assert!(first.outranked().wait_timeout(Duration::ZERO));
+
     let before =
         store.range(KeyRange::prefix(reserved("#election/e/"))).wait().unwrap().header.revision;
     node.notify_watchers(Instant::default());
@@ -267,6 +272,7 @@ fn an_outranked_leader_is_notified_and_waiting_candidates_move_back() {
     node.notify_watchers(Instant::default());
     assert!(poll_once(&mut third).is_none() && poll_once(&mut second).is_none());
     assert_eq!(node.revision(), before.next(), "it moves only once");
+
     drop(first);
     let third = notify_and_poll(&node, &mut third).unwrap().unwrap();
     node.notify_watchers(Instant::default());
@@ -288,13 +294,13 @@ fn a_candidate_without_its_key_cannot_move_back() {
     assert!(poll_once(&mut second).is_none());
     let all = store.range(KeyRange::prefix(reserved("#election/e/"))).wait().unwrap();
     let prefix = reserved(&format!("#election/e/{:x}-", sessions[1].lease().get()));
-    let place = all.kvs.iter().find(|kv| kv.key().starts_with(&prefix)).unwrap();
+    let entry = all.kvs.iter().find(|kv| kv.key().starts_with(&prefix)).unwrap();
     let mut third = store.election("e").priority(5).campaign(&sessions[2], "three");
     assert!(poll_once(&mut third).is_none());
     node.set_mode(FakeMode::Hold);
     node.notify_watchers(Instant::default());
     assert!(poll_once(&mut second).is_none(), "it moves to the end of the queue");
-    let range = KeyRange::key(place.key().to_vec());
+    let range = KeyRange::key(entry.key().to_vec());
     node.apply_write(&Command::Delete(DeleteCommand { range, prev: false }));
     node.set_mode(FakeMode::RespondAtOnce);
     node.respond();

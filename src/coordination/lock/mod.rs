@@ -192,7 +192,7 @@ impl Lock {
         ContenderQuery::new(&self.store, &self.name, Sharing::Permits(1))
     }
 
-    /// Each caller waits for the one directly before it.
+    /// Returns the rule of a lock: each caller waits for the entry directly before its own.
     fn rule(&self) -> Result<LockRule> {
         let own = self.name.directory()?;
         Ok(LockRule::new(&self.store, own.clone(), Blockers::Predecessor(vec![own])))

@@ -52,7 +52,7 @@ fn each_entry_waits_for_the_one_before_it() {
     let (node, store) = responding_node();
     let sessions = [(); 3].map(|()| open_session(&store));
     let first = acquired(&store, &sessions[0]);
-    let [mut second, mut third] = [1, 2].map(|at| store.lock("l").acquire(&sessions[at]));
+    let [mut second, mut third] = [1, 2].map(|index| store.lock("l").acquire(&sessions[index]));
     let signal = WakeSignal::new();
     assert!(poll_once(&mut second).is_none() && signal.poll(&mut third).is_none());
     node.take_log();
@@ -90,7 +90,7 @@ fn a_waiter_fails_when_its_entry_is_lost() {
     let (node, store) = responding_node();
     let sessions = [(); 3].map(|()| open_session(&store));
     let _first = acquired(&store, &sessions[0]);
-    let [mut second, mut third] = [1, 2].map(|at| store.lock("l").acquire(&sessions[at]));
+    let [mut second, mut third] = [1, 2].map(|index| store.lock("l").acquire(&sessions[index]));
     assert!(poll_once(&mut second).is_none() && poll_once(&mut third).is_none());
     // Another client revokes the lease of the second waiter.
     store.revoke(sessions[1].lease()).wait().unwrap();
@@ -156,12 +156,12 @@ fn the_node_repeats_a_failed_release() {
         }
         node.set_mode(FakeMode::RespondAtOnce);
         node.set_response(FakeResponse::Normal);
-        let left = node.take_keys_to_delete();
+        let deletions = node.take_keys_to_delete();
         assert!(
-            left.len() == 1 && left[0].key_exists && keys(&store).len() == 1,
-            "{way}: {left:?}"
+            deletions.len() == 1 && deletions[0].key_exists && keys(&store).len() == 1,
+            "{way}: {deletions:?}"
         );
-        node.apply_write(&left[0].command);
+        node.apply_write(&deletions[0].command);
         assert!(keys(&store).is_empty(), "{way}");
         notify_and_poll(&node, &mut lost).unwrap();
     }
@@ -201,7 +201,9 @@ fn a_try_that_is_too_late_deletes_its_entry() {
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
     assert!(notify_and_poll(&node, &mut trying).unwrap().unwrap().is_none());
     node.set_mode(FakeMode::RespondAtOnce);
-    node.take_keys_to_delete().iter().for_each(|left| drop(node.apply_write(&left.command)));
+    for deletion in node.take_keys_to_delete() {
+        node.apply_write(&deletion.command);
+    }
     assert_eq!(keys(&store), [String::from_utf8_lossy(guard.key()).into_owned()]);
 }
 
@@ -214,6 +216,7 @@ fn release_returns_whether_the_lock_was_held() {
     let guard = acquired(&store, &session);
     store.delete(guard.key().clone()).wait().unwrap();
     assert!(!guard.release().wait().unwrap(), "another client has deleted the key");
+
     // After a timeout, the release continues in the background.
     let guard = acquired(&store, &session);
     node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
@@ -221,12 +224,14 @@ fn release_returns_whether_the_lock_was_held() {
     let log = node.take_log();
     assert_eq!(log.iter().filter(|line| line.starts_with("write")).count(), 7, "{log:?}");
     node.set_response(FakeResponse::Normal);
-    node.take_keys_to_delete().iter().for_each(|left| drop(node.apply_write(&left.command)));
+    for deletion in node.take_keys_to_delete() {
+        node.apply_write(&deletion.command);
+    }
     // The request is dropped before it is polled, or after it has completed.
-    for asked in [false, true] {
+    for is_polled in [false, true] {
         let guard = store.lock("m").acquire(&session).wait().unwrap();
         let mut release = guard.release();
-        assert!(!asked || poll_once(&mut release).is_some());
+        assert!(!is_polled || poll_once(&mut release).is_some());
         drop(release);
         assert_eq!(store.range(KeyRange::prefix(reserved("#lock/m/"))).wait().unwrap().count, 0);
     }
@@ -249,6 +254,7 @@ fn a_transaction_commits_only_while_the_lock_is_held() {
         (Revision::new(3), Revision::new(3))
     );
     assert_eq!(read.kv.as_ref().unwrap().value(), b"1");
+
     // If a condition of the caller does not hold, the lock is not lost.
     let other =
         guard.store().txn().when(Compare::absent("k")).then(Op::delete("k")).or_else(Op::get("k"));
@@ -278,12 +284,12 @@ fn a_transaction_commits_only_while_the_lock_is_held() {
 fn a_failed_request_to_leave_can_be_repeated() {
     let (node, store) = responding_node();
     let session = open_session(&store);
-    let leads = store.election("e").campaign(&session, "").wait().unwrap();
+    let leadership = store.election("e").campaign(&session, "").wait().unwrap();
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
-    assert!(leads.resign().wait().unwrap_err().is_overloaded());
+    assert!(leadership.resign().wait().unwrap_err().is_overloaded());
     node.set_mode(FakeMode::RespondAtOnce);
-    assert!(leads.resign().wait().unwrap(), "the key existed until now");
-    assert!(!leads.resign().wait().unwrap());
+    assert!(leadership.resign().wait().unwrap(), "the key existed until now");
+    assert!(!leadership.resign().wait().unwrap());
 }
 
 /// REC-14: Another client deletes the key and creates it again. The guard does not own the new key.

@@ -1,4 +1,5 @@
-//! Claiming a job: waiting for a ready one, the write, and what a dropped call leaves behind.
+//! Claiming a job: waiting until one is ready, claiming it, and releasing it if the call is
+//! dropped.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -111,7 +112,10 @@ macro_rules! claim_options {
         /// The defaults are a second and an hour, and the limit is 49 days. Jitter shortens each
         /// delay by up to a half.
         pub fn backoff(self, first: Duration, max: Duration) -> Self {
-            self.change_claims(|options| options.backoff = (first, max))
+            self.change_claims(|options| {
+                options.first_backoff = first;
+                options.max_backoff = max;
+            })
         }
 
         /// Counts a job as failed if its claim has not ended after `limit`, which is above zero.
@@ -138,33 +142,40 @@ impl<R> Claim<R> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClaimOptions {
     pub(super) max_attempts: u16,
-    pub(super) backoff: (Duration, Duration),
+    pub(super) first_backoff: Duration,
+    pub(super) max_backoff: Duration,
     pub(super) time_limit: Option<Duration>,
 }
 
 impl Default for ClaimOptions {
     fn default() -> Self {
         let RetryPolicy { max_attempts, first_backoff, max_backoff } = RetryPolicy::default();
-        let backoff = [first_backoff, max_backoff].map(|it| Duration::from_millis(it.into()));
-        Self { max_attempts, backoff: backoff.into(), time_limit: None }
+        Self {
+            max_attempts,
+            first_backoff: Duration::from_millis(first_backoff.into()),
+            max_backoff: Duration::from_millis(max_backoff.into()),
+            time_limit: None,
+        }
     }
 }
 
 impl ClaimOptions {
     fn policy(&self) -> Result<RetryPolicy> {
-        let Self { max_attempts, backoff: (first, max), time_limit } = *self;
-        let problem = if max_attempts == 0 {
-            "max_attempts is 0 (minimum 1)".to_owned()
-        } else if first > max {
-            format!("the first backoff is {first:?}, above its maximum of {max:?}")
-        } else if time_limit == Some(Duration::ZERO) {
-            "the time limit is zero: for no limit, leave the option out".to_owned()
-        } else {
-            let max_backoff = short_millis("backoff", max)?;
-            let first_backoff = short_millis("backoff", first)?;
-            return Ok(RetryPolicy { max_attempts, first_backoff, max_backoff });
-        };
-        Err(Error::invalid(problem))
+        let Self { max_attempts, first_backoff: first, max_backoff: max, time_limit } = *self;
+        if max_attempts == 0 {
+            return Err(Error::invalid("max_attempts is 0 (minimum 1)"));
+        }
+        if first > max {
+            let text = format!("the first backoff is {first:?}, above its maximum of {max:?}");
+            return Err(Error::invalid(text));
+        }
+        if time_limit == Some(Duration::ZERO) {
+            let text = "the time limit is zero: for no limit, leave the option out";
+            return Err(Error::invalid(text));
+        }
+        let max_backoff = short_millis("backoff", max)?;
+        let first_backoff = short_millis("backoff", first)?;
+        Ok(RetryPolicy { max_attempts, first_backoff, max_backoff })
     }
 }
 
@@ -172,7 +183,7 @@ impl ClaimOptions {
 pub(super) struct Consumer<T: ?Sized> {
     queue: Queue<T>,
     session_ref: SessionRef,
-    /// The command without its tag.
+    /// The command of every claim. `PendingClaim` adds a unique tag to each copy.
     command: ClaimCommand,
     /// The signal of the worker that this consumer belongs to.
     stop: Option<StopSignal>,
@@ -181,7 +192,8 @@ pub(super) struct Consumer<T: ?Sized> {
 }
 
 impl<T: ?Sized> Consumer<T> {
-    /// Fails if an option is invalid or the handle lacks the access, also while no job is ready.
+    /// Creates a consumer. Checks the options and the access now, so that the caller receives these
+    /// errors even if no job is ever ready.
     pub(super) fn new(
         queue: Queue<T>,
         session_ref: SessionRef,
@@ -220,7 +232,8 @@ impl<T: ?Sized> Consumer<T> {
         store.range(KeyRange::prefix(ready)).count_only()
     }
 
-    /// Returns whether this process has a ready job in its memory, which saves a request.
+    /// Returns whether the local state of this node shows a ready job, which saves the lookup that
+    /// waits for one. On a client, this is always false.
     fn has_local_job(&self) -> bool {
         let store = &self.queue.store;
         let count = self.count_ready().serializable();
@@ -248,8 +261,10 @@ impl<T: ?Sized> Consumer<T> {
             other => return Err(map_missing_lease(write_error("claim", other))),
         };
         let claim = HeldClaim::new(&context.store, self.session_ref.clone(), &claimed, token)?;
+        // From here on, `claim` ends the claim if it is dropped.
         pending.unclaim = None;
         self.expects_job = claimed.has_more;
+
         let decode = AssertUnwindSafe(|| (self.queue.decode)(claimed.value.value()));
         let reason = match catch_unwind(decode) {
             Ok(Ok(value)) => {
@@ -266,8 +281,9 @@ impl<T: ?Sized> Consumer<T> {
 /// The write that claims a job. Unless the caller takes the job over, dropping this releases it.
 struct PendingClaim {
     call: MethodCall<PlainMethod<CommandResponse, true>>,
-    /// `None` if there is no claim to release.
+    /// The command that releases the claim, or `None` if there is no claim to release.
     unclaim: Option<Command>,
+    /// Whether the response has arrived, and contains a job.
     has_claimed: bool,
 }
 
@@ -287,8 +303,10 @@ impl PendingClaim {
     async fn complete(&mut self, context: &CallContext) -> Result<CommandResponse> {
         let result = self.call.complete(context).await;
         self.has_claimed = has_claimed(&result);
-        if !self.has_claimed {
-            self.unclaim.take().into_iter().for_each(|it| release(self.call.store(), it, &result));
+        if !self.has_claimed
+            && let Some(unclaim) = self.unclaim.take()
+        {
+            release(self.call.store(), unclaim, &result);
         }
         result
     }
@@ -296,9 +314,8 @@ impl PendingClaim {
 
 impl Drop for PendingClaim {
     fn drop(&mut self) {
-        let (Some(unclaim), store) = (self.unclaim.take(), self.call.store().clone()) else {
-            return;
-        };
+        let Some(unclaim) = self.unclaim.take() else { return };
+        let store = self.call.store().clone();
         if self.has_claimed {
             store.write_in_background(unclaim);
         } else if let Some(receiver) = self.call.take_receiver() {
@@ -321,6 +338,7 @@ fn release(store: &Store, unclaim: Command, result: &Result<CommandResponse>) {
         _ if has_claimed(result) => store.write_in_background(unclaim),
         Ok(CommandResponse::Claimed { .. }) => {}
         Err(error) if !error.is_unknown() => {}
+        // The outcome is unknown, so the release must follow the pending write.
         _ => store.write_after_pending(unclaim),
     }
 }

@@ -32,7 +32,8 @@ impl<T> Queue<T> {
 impl<T: ?Sized> Queue<T> {
     fn enqueue_encoded(&self, value: Result<Bytes>) -> Enqueue {
         let method = EnqueueMethod {
-            queue_and_value: self.directory().and_then(|queue| Ok((queue, value?))),
+            queue: self.directory(),
+            value,
             id: None,
             id_window: DEFAULT_ID_WINDOW,
             job: NewJob::default(),
@@ -79,10 +80,13 @@ impl_call!(Enqueue -> EnqueueResponse);
 
 #[derive(Debug)]
 struct EnqueueMethod {
-    queue_and_value: Result<(Bytes, Bytes)>,
+    /// The directory of the queue, with the prefix of the scope.
+    queue: Result<Bytes>,
+    /// The encoded value.
+    value: Result<Bytes>,
     id: Option<Bytes>,
     id_window: Duration,
-    /// The other options.
+    /// The priority, the delay and the maximum length. `command` fills in the other fields.
     job: NewJob,
 }
 
@@ -142,7 +146,7 @@ impl Enqueue {
         if store.queue(&queue).directory()? != directory {
             return Err(Error::invalid("the queue is not in the scope of the schedules"));
         }
-        let (_, value) = method.queue_and_value.as_ref().map_err(Error::duplicate)?.clone();
+        let value = method.value.as_ref().map_err(Error::duplicate)?.clone();
         let NewJob { priority, delay, max_len, .. } = method.job;
         Ok(JobTemplate { queue, value, priority, delay, max_len })
     }
@@ -150,7 +154,8 @@ impl Enqueue {
 
 impl EnqueueMethod {
     fn command(&self) -> Result<JobCommand> {
-        let (queue, value) = self.queue_and_value.as_ref().map_err(Error::duplicate)?.clone();
+        let queue = self.queue.as_ref().map_err(Error::duplicate)?.clone();
+        let value = self.value.as_ref().map_err(Error::duplicate)?.clone();
         if self.id.as_ref().is_some_and(Bytes::is_empty) {
             return Err(Error::invalid("the id of a job is empty: an id has at least one byte"));
         }
@@ -158,7 +163,8 @@ impl EnqueueMethod {
         let id = self.id.clone();
         let job = NewJob { id: id.unwrap_or_default(), value, id_window, ..self.job.clone() };
         let command = JobCommand { queue, change: JobChange::Enqueue(job) };
-        command.check().map(|()| command)
+        command.check()?;
+        Ok(command)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::{change_jobs, millis};
 use crate::api::call::{Call, CallContext, Notice, impl_call, unexpected_response};
 use crate::api::{Compare, Fence, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text};
+use crate::base::application_code::panic_text;
 use crate::base::ids::Revision;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::coordination::role::{StopSignal, run_unless};
@@ -208,7 +209,8 @@ impl<T: ?Sized> Job<T> {
         let time_limit = millis(limit).max(1);
         Call::new(self.store(), async move |context| {
             let change = JobChange::Extend { claim: claim.to_ref(), time_limit };
-            change_jobs(&context, claim.queue.clone(), change).await.map(drop)
+            change_jobs(&context, claim.queue.clone(), change).await?;
+            Ok(())
         })
     }
 
@@ -235,7 +237,8 @@ pub(super) struct HeldClaim {
     id: String,
     /// The number of pending requests that end the claim.
     ending: AtomicUsize,
-    /// Whether this process has ended the claim, or has left that to its backend.
+    /// Whether this process has ended the claim, or has asked its backend to end it in the
+    /// background.
     has_ended: AtomicBool,
 }
 
@@ -266,12 +269,14 @@ impl HeldClaim {
     /// Returns a call that ends the claim with `change`.
     pub(super) fn end(self: &Arc<Self>, change: JobChange) -> Call<()> {
         let claim = Arc::clone(self);
-        // A deposed leader must be able to let go.
+        // A plain release ignores all fences. A process must be able to give a job back even after
+        // it has lost the lock or the leadership through which it has claimed the job.
         let is_release = matches!(change, JobChange::Release { delay: 0, .. });
         let store = if is_release { self.store.unfenced() } else { self.store.clone() };
         Call::new(&store, async move |context: CallContext| {
             let _ending = PendingEnd::new(&claim);
-            if !change_jobs(&context, claim.queue.clone(), change).await? {
+            let has_changed = change_jobs(&context, claim.queue.clone(), change).await?;
+            if !has_changed {
                 claim.fence.mark_removed();
                 return Err(claim.fence.lost_error());
             }
@@ -282,7 +287,8 @@ impl HeldClaim {
 
     /// Ends the claim without waiting, unless this process has ended it already.
     pub(super) fn end_in_background(&self, change: impl FnOnce() -> JobChange) {
-        if !self.mark_ended() {
+        let had_ended = self.mark_ended();
+        if !had_ended {
             self.store.write_in_background(Command::Job(self.command(change())));
         }
     }
@@ -292,7 +298,7 @@ impl HeldClaim {
         self.end_in_background(|| self.failure(truncate(reason, SHORT_REASON_BYTES), false));
     }
 
-    /// Records the end. Returns whether it was recorded before.
+    /// Records that the claim has ended. Returns whether that was already recorded.
     fn mark_ended(&self) -> bool {
         let had_ended = self.has_ended.swap(true, Ordering::SeqCst);
         self.fence.mark_removed();
@@ -355,8 +361,7 @@ fn truncate(text: &str, max_bytes: usize) -> &str {
 
 /// Returns the reason for the failure of a job that has panicked.
 pub(super) fn panic_reason(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    format!("panicked: {}", text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message"))
+    format!("panicked: {}", panic_text(panic))
 }
 
 /// A request that deletes a finished job, created by [`Job::ack`].
@@ -426,8 +431,11 @@ impl AckCall {
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<TxnResponse>> {
-        self.ending.get_or_insert_with(|| PendingEnd::new(&self.claim));
-        self.txn.call.poll(context).map(|result| self.finish(result))
+        if self.ending.is_none() {
+            self.ending = Some(PendingEnd::new(&self.claim));
+        }
+        let result = ready!(self.txn.call.poll(context));
+        Poll::Ready(self.finish(result))
     }
 
     fn finish(&mut self, result: Result<TxnResponse, Error>) -> Result<TxnResponse> {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use super::Queue;
-use crate::api::call::{Call, CallContext, LazyCall, impl_call};
+use crate::api::call::{Call, CallContext, LazyCall, impl_call, unexpected_response};
 use crate::api::{KeyRange, KeyValue, Op, client_names};
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, Result};
@@ -102,7 +102,8 @@ impl<T: ?Sized> Queue<T> {
     /// Lists the jobs in one state: see [`ListJobs`].
     pub fn list(&self, state: JobState) -> ListJobs {
         let queue = self.untyped();
-        let call = LazyCall::new((None, DEFAULT_LIMIT), move |(after, limit)| {
+        let options = ListOptions { after: None, limit: DEFAULT_LIMIT };
+        let call = LazyCall::new(options, move |ListOptions { after, limit }| {
             queue.read(async move |reader| reader.list(state, after, limit).await)
         });
         ListJobs { call }
@@ -119,7 +120,8 @@ impl<T: ?Sized> Queue<T> {
             let job = JobKey { queue: &reader.queue, id: id.as_bytes() };
             let ops = JobState::ALL.map(|state| Op::get(job.of(JobPart::State(state))));
             let read = reader.context.run(reader.context.store.txn().then(ops)).await?;
-            let found = (0..JobState::ALL.len()).filter_map(|at| read.get(at).ok()?.kv.clone());
+            let found =
+                (0..JobState::ALL.len()).filter_map(|index| read.get(index).ok()?.kv.clone());
             Ok(reader.describe(found.collect(), read.header.revision).await?.pop())
         })
     }
@@ -147,7 +149,8 @@ impl<T: ?Sized> Queue<T> {
         steps: impl FnOnce(QueueReader) -> F + Send + 'static,
     ) -> Call<R> {
         let queue = self.directory().map(|queue| self.store.scope().strip_key(&queue));
-        // The transactions of a fenced handle are writes.
+        // Drop the fences, because a transaction of a fenced handle is a write even if it only
+        // reads.
         Call::new(&self.store.unfenced(), async move |context| {
             steps(QueueReader { context, queue: queue? }).await
         })
@@ -170,7 +173,9 @@ impl<T: ?Sized> Queue<T> {
 ///
 /// let mut page = jobs.list(JobState::Dead).await?;
 /// while let Some(last) = page.last() {
-///     page.iter().for_each(|job| println!("{}: {:?}", job.id, job.last_error));
+///     for job in &page {
+///         println!("{}: {:?}", job.id, job.last_error);
+///     }
 ///     page = jobs.list(JobState::Dead).after(&last.id).await?;
 /// }
 /// # Ok(())
@@ -179,7 +184,14 @@ impl<T: ?Sized> Queue<T> {
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct ListJobs {
-    call: LazyCall<(Option<String>, usize), Vec<JobInfo>>,
+    call: LazyCall<ListOptions, Vec<JobInfo>>,
+}
+
+#[derive(Debug)]
+struct ListOptions {
+    /// The id after which the list begins.
+    after: Option<String>,
+    limit: usize,
 }
 
 impl_call!(ListJobs -> Vec<JobInfo>);
@@ -187,13 +199,13 @@ impl_call!(ListJobs -> Vec<JobInfo>);
 impl ListJobs {
     /// Lists only the jobs whose ids come after `id`.
     pub fn after(mut self, id: impl Into<String>) -> Self {
-        self.call.change_options(|options| options.0 = Some(id.into()));
+        self.call.change_options(|options| options.after = Some(id.into()));
         self
     }
 
     /// Sets the maximum number of jobs, from 1 to 1,000.
     pub fn limit(mut self, jobs: usize) -> Self {
-        self.call.change_options(|options| options.1 = jobs);
+        self.call.change_options(|options| options.limit = jobs);
         self
     }
 }
@@ -221,6 +233,8 @@ impl QueueReader {
                 "cannot list {limit} jobs (limit 1 to {MAX_LIMIT})"
             )));
         }
+
+        // The first possible id after `after` is that id with a zero byte appended.
         let all = self.range(state);
         let first = after.map(|id| format!("{id}\0")).unwrap_or_default();
         let start = [all.start(), first.as_bytes()].concat();
@@ -235,14 +249,15 @@ impl QueueReader {
         let jobs = records.iter().map(|kv| self.describe_one(kv, revision, now));
         let mut jobs = try_join_all(jobs).await?;
         let names = client_names(&self.context, &records).await?;
-        jobs.iter_mut()
-            .for_each(|job| job.client = job.lease.and_then(|it| names.get(&it).cloned()));
+        for job in &mut jobs {
+            job.client = job.lease.and_then(|lease| names.get(&lease).cloned());
+        }
         Ok(jobs)
     }
 
     async fn describe_one(&self, kv: &KeyValue, revision: Revision, now: u64) -> Result<JobInfo> {
         let Some((job, JobPart::State(state))) = JobKey::parse(kv.key()) else {
-            return Err(crate::api::call::unexpected_response());
+            return Err(unexpected_response());
         };
         let record = JobRecord::of(kv);
         let mut last_error = None;

@@ -4,9 +4,16 @@
 //! (`state_machine/queue/`). So each call here is one write or a few reads. A consumer waits with
 //! one lookup, to which its member responds when a job is ready (`node/driver/job_waiters.rs`).
 //!
+//! A queue has no record of its own, and so needs no setup. The attempts, the backoff and the time
+//! limit are options of the worker, and each claim stores them with its job. With a policy for the
+//! whole queue, the old and the new replicas of a deployment would overwrite each other's policy.
+//! If the producer stored the policy, a better time limit would not reach the jobs that already
+//! wait. The maximum length and the id window are options of the enqueue, so two producers can pass
+//! different values.
+//!
 //! # Invariants
 //!
-//! - A consumer writes only if it can expect a job.
+//! - A consumer proposes a claim only after it has learned that a job is ready.
 //! - Every claim ends. If no caller has received it, it is released and costs no attempt.
 
 mod claim;
@@ -199,7 +206,8 @@ impl<T: ?Sized> Queue<T> {
     /// Returns the directory with the prefix of the scope.
     fn directory(&self) -> Result<Bytes> {
         let directory = self.store.scope().full_key(ReservedKind::Queue.directory(&self.name)?)?;
-        check_directory(&directory).map(|()| directory)
+        check_directory(&directory)?;
+        Ok(directory)
     }
 }
 
@@ -216,7 +224,7 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-/// Like [`millis`], for the spans in the record of a job, which has at most 49 days for each.
+/// Like [`millis`], for a span that the record of a job stores in 32 bits: at most 49 days.
 fn short_millis(what: &str, span: Duration) -> Result<u32> {
     u32::try_from(millis(span)).map_err(|_| {
         Error::invalid(format!("the {what} is too long: {span:?} (limit {} ms)", u32::MAX))

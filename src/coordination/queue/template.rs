@@ -11,7 +11,10 @@ use crate::base::codec::impl_encode;
 use crate::error::Result;
 use crate::state_machine::queue::{JobKey, JobPart, JobState};
 
-/// An [`Enqueue`] without an id. It names no scope, so it cannot reach a queue outside of one.
+/// An [`Enqueue`] without an id.
+///
+/// The template stores only the name of its queue. So the job always goes to a queue in the scope
+/// of the handle that enqueues it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::coordination) struct JobTemplate {
     /// The name of the queue.
@@ -32,7 +35,10 @@ impl JobTemplate {
         // An id window would keep the clock of the cluster running, which costs log entries.
         let request =
             request.delay(Duration::from_millis(self.delay)).id(id).id_window(Duration::ZERO);
-        self.max_len.into_iter().fold(request, Enqueue::max_len)
+        match self.max_len {
+            Some(max_len) => request.max_len(max_len),
+            None => request,
+        }
     }
 }
 
@@ -47,8 +53,9 @@ impl Queue {
         let job = JobKey { queue: &queue, id: id.as_bytes() };
         let states = [JobState::Delayed, JobState::Ready, JobState::Claimed];
         let ops = states.map(|state| Op::get(job.of(JobPart::State(state))));
-        // The transactions of a fenced handle are writes.
+        // Drop the fences, because a transaction of a fenced handle is a write even if it only
+        // reads.
         let read = context.run(self.store.unfenced().txn().then(ops)).await?;
-        Ok((0..states.len()).any(|at| read.get(at).is_ok_and(|found| found.kv.is_some())))
+        Ok((0..states.len()).any(|index| read.get(index).is_ok_and(|found| found.kv.is_some())))
     }
 }

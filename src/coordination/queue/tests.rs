@@ -13,7 +13,7 @@ use crate::queue::JobState;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The fake node renews no session.
+/// A TTL that outlasts every test, because the fake node renews no session.
 const LONG_TTL: Duration = Duration::from_secs(1_000_000);
 
 fn open_queue() -> (Arc<FakeNode>, Queue, Session) {
@@ -50,7 +50,9 @@ fn jobs_are_claimed_by_priority_and_age_and_return_to_their_position() {
     assert_eq!(jobs.each_ref().map(|job| job.value_str().unwrap()), ["a", "b", "c", "d"]);
     assert_eq!([0, 1].map(|at| &*both.enqueue(at).unwrap().id), [jobs[0].id(), jobs[1].id()]);
     assert_eq!((jobs[0].attempt(), jobs[3].priority()), (1, 1));
-    jobs.iter().for_each(|job| drop(job.ack().wait().unwrap()));
+    for job in &jobs {
+        job.ack().wait().unwrap();
+    }
     assert_eq!(all_keys(&queue.store), [""; 0]);
 }
 
@@ -62,7 +64,9 @@ fn queues_and_data_with_similar_names_are_apart() {
     store.txn().then([Op::put("q/p1", ""), Op::put("q/p2", "")]).wait().unwrap();
     let others =
         [store.queue("q/ready"), store.queue("q%2Fready"), store.scoped("q/").queue("ready")];
-    others.iter().for_each(|other| enqueue(other, "a"));
+    for other in &others {
+        enqueue(other, "a");
+    }
     assert!(queue.counts().wait().unwrap().is_empty());
     assert!(queue.try_claim(&session).wait().unwrap().is_none());
     assert_eq!(store.delete(..).wait().unwrap().deleted, 2);
@@ -127,15 +131,19 @@ fn an_older_claim_of_the_same_session_changes_nothing() {
     node.set_mode(FakeMode::Hold);
     let mut ack = old.ack().then(Op::put("result", "old"));
     let mut others = [old.fail("old"), old.reject("old"), old.extend(SECOND), old.release()];
-    assert!(poll_once(&mut ack).is_none() && others.iter_mut().all(|it| poll_once(it).is_none()));
+    assert!(
+        poll_once(&mut ack).is_none() && others.iter_mut().all(|call| poll_once(call).is_none())
+    );
     let late = node.take_held();
     node.set_mode(FakeMode::RespondAtOnce);
-    (0..2).for_each(|_| node.tick(2 * SECOND));
+    for _ in 0..2 {
+        node.tick(2 * SECOND);
+    }
     let new = queue.claim(&session).wait().unwrap();
     node.hold(late);
     node.respond();
     assert!(poll_once(&mut ack).unwrap().unwrap_err().is_lost());
-    assert!(others.iter_mut().all(|it| poll_once(it).unwrap().unwrap_err().is_lost()));
+    assert!(others.iter_mut().all(|call| poll_once(call).unwrap().unwrap_err().is_lost()));
     assert!(old.store().put("result", "old").wait().unwrap_err().is_lost());
     drop((ack, others, old));
     assert_eq!((node.revision(), new.attempt(), new.is_lost()), (new.token(), 2, false));
@@ -224,7 +232,9 @@ fn a_full_queue_refuses_the_producer_until_a_job_ends() {
 #[test]
 fn clearing_a_queue_takes_several_writes_and_leaves_nothing() {
     let (node, queue, session) = open_queue();
-    (0..600).for_each(|number| enqueue(&queue, &number.to_string()));
+    for number in 0..600 {
+        enqueue(&queue, &number.to_string());
+    }
     let jobs = [(); 3].map(|()| queue.claim(&session).wait().unwrap());
     jobs[0].ack().wait().unwrap();
     jobs[1].fail("no").wait().unwrap();
@@ -238,7 +248,9 @@ fn clearing_a_queue_takes_several_writes_and_leaves_nothing() {
 #[test]
 fn a_claim_with_an_unknown_outcome_is_released_and_no_other() {
     let (node, queue, session) = open_queue();
-    ["a", "b", "c"].into_iter().for_each(|id| enqueue(&queue, id));
+    for id in ["a", "b", "c"] {
+        enqueue(&queue, id);
+    }
     let before = queue.claim(&session).wait().unwrap();
     node.set_mode(FakeMode::Hold);
     let mut claim = queue.claim(&session);

@@ -24,7 +24,8 @@ use crate::coordination::role::{
 use crate::error::{Error, Result};
 use crate::state_machine::queue::JobChange;
 
-/// Each idle slot has a watcher, and a client must have some left for other uses.
+/// The most jobs that a worker runs at a time. Each idle slot has a waiting lookup, and a client
+/// must have room left for its other waiting calls and its watchers.
 const MAX_CONCURRENCY: usize = 4_096;
 
 impl<T: ?Sized + Send + Sync> Queue<T> {
@@ -83,11 +84,19 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
 
 /// Marks the [`RoleLoop`] of [`Queue::work`], which has further options.
 #[derive(Clone, Debug)]
-pub struct WorkerOptions(Arc<Mutex<(usize, ClaimOptions)>>);
+pub struct WorkerOptions(Arc<Mutex<WorkerSettings>>);
+
+/// The values of [`WorkerOptions`]. Each tenure of the worker reads them when it starts.
+#[derive(Clone, Copy, Debug)]
+struct WorkerSettings {
+    concurrency: usize,
+    claims: ClaimOptions,
+}
 
 impl Default for WorkerOptions {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new((1, ClaimOptions::default()))))
+        let settings = WorkerSettings { concurrency: 1, claims: ClaimOptions::default() };
+        Self(Arc::new(Mutex::new(settings)))
     }
 }
 
@@ -97,22 +106,22 @@ impl<F> RoleLoop<F, WorkerOptions> {
     ///
     /// The worker claims a job only when it can start it.
     pub fn concurrency(self, jobs: usize) -> Self {
-        self.own_options.0.lock().0 = jobs;
+        self.own_options.0.lock().concurrency = jobs;
         self
     }
 
     claim_options!();
 
     fn change_claims(self, change: impl FnOnce(&mut ClaimOptions)) -> Self {
-        change(&mut self.own_options.0.lock().1);
+        change(&mut self.own_options.0.lock().claims);
         self
     }
 }
 
-/// Runs the slots of a worker with one session.
+/// Runs a worker for one tenure. Each of its `concurrency` slots runs one job at a time.
 async fn serve<T: ?Sized, E: Display>(
     queue: Queue<T>,
-    (concurrency, options): (usize, ClaimOptions),
+    WorkerSettings { concurrency, claims }: WorkerSettings,
     tenure: Tenure,
     work: impl AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
 ) -> Result<()> {
@@ -120,6 +129,7 @@ async fn serve<T: ?Sized, E: Display>(
         let text = format!("the concurrency is {concurrency} (limit 1 to {MAX_CONCURRENCY})");
         return Err(Error::invalid(text));
     }
+
     let worker = Worker {
         context: CallContext::new(queue.store.clone()),
         name: queue.name.clone(),
@@ -131,9 +141,10 @@ async fn serve<T: ?Sized, E: Display>(
     let slots = FuturesUnordered::new();
     for _ in 0..concurrency {
         let stop = Some(worker.stop.clone());
-        let consumer = Consumer::new(queue.clone(), session_ref.clone(), options, stop)?;
+        let consumer = Consumer::new(queue.clone(), session_ref.clone(), claims, stop)?;
         slots.push(worker.run_slot(consumer, work.clone()));
     }
+
     tenure.begin(None);
     run_fenced(&queue.store, slots.try_collect()).await
 }
@@ -147,6 +158,13 @@ struct Worker {
     failure_log: LogLimit,
 }
 
+/// A job whose work has returned, and whose outcome is not reported yet.
+struct FinishedJob {
+    held: ReleaseOnDrop,
+    /// The error is the reason for the failure.
+    outcome: Result<(), String>,
+}
+
 impl Worker {
     /// Runs one job after the other, until the worker stops.
     async fn run_slot<T: ?Sized, E: Display>(
@@ -156,25 +174,30 @@ impl Worker {
     ) -> Result<()> {
         let mut finished = None;
         loop {
-            // Neither write waits for the other, so both share a commit.
+            // Report the previous job and claim the next one concurrently, so that both writes
+            // share a commit.
             let next = run_unless(self.stop.raised(), self.next_job(&mut consumer));
-            let Ok(next) = future::join(self.report(finished.take()), next).await.1 else {
-                return Ok(());
-            };
+            let ((), next) = future::join(self.report(finished.take()), next).await;
+            let Ok(next) = next else { return Ok(()) };
             let (held, job) = next?;
             if self.stop.is_raised() {
+                // Release the job before `job` is dropped, which would count as a failure.
                 drop(held);
                 return Ok(());
             }
+
             let work = work.clone();
             let work = async move { work(job).await.map_err(|error| format!("{error:#}")) };
-            finished = run_unless_lost(&held.0, work).await.map(|outcome| (held, outcome));
+            let outcome = run_unless_lost(&held.0, work).await;
+            finished = outcome.map(|outcome| FinishedJob { held, outcome });
         }
     }
 
-    /// Claims a job. A failed request must not end the session, which the other slots need.
+    /// Claims a job. Retries after transient errors, because returning one would end the session,
+    /// which the other slots need.
     ///
-    /// The guard is first in the result, so that it is dropped before the job, which would fail.
+    /// The guard is first in the result, so that it is dropped first and releases the job. Dropping
+    /// the `Job` first would count as a failure.
     async fn next_job<T: ?Sized>(
         &self,
         consumer: &mut Consumer<T>,
@@ -197,9 +220,10 @@ impl Worker {
 
     /// Acknowledges or fails a job, unless its work has done so.
     ///
-    /// After an error, the backend repeats the write, so that the next job can start.
-    async fn report(&self, finished: Option<(ReleaseOnDrop, Result<(), String>)>) {
-        let Some((ReleaseOnDrop(claim), outcome)) = &finished else { return };
+    /// If the write fails, the backend repeats it in the background, so that the next job can
+    /// start.
+    async fn report(&self, finished: Option<FinishedJob>) {
+        let Some(FinishedJob { held: ReleaseOnDrop(claim), outcome }) = &finished else { return };
         let store = &self.context.store;
         if let Err(error) = outcome
             && self.failure_log.allows(store.now())
@@ -208,16 +232,22 @@ impl Worker {
             let job = claim.id();
             tracing::warn!(%queue, job, error, "a job has failed");
         }
+
         let change = || match outcome {
             Ok(()) => JobChange::Ack(claim.to_ref()),
             Err(reason) => claim.failure(reason, false),
         };
-        if claim.has_ended() || claim.end(change()).await.is_ok() {
+        if claim.has_ended() {
+            return;
+        }
+        let is_reported = claim.end(change()).await.is_ok();
+        if is_reported {
             return;
         }
         match outcome {
             Err(reason) => claim.fail_in_background(reason),
-            // A write of the backend lacks the fence of the handle, so the job is released instead.
+            // A background ack would lack the fence of the handle, so let `ReleaseOnDrop` release
+            // the job instead.
             Ok(()) if store.is_fenced() => {}
             Ok(()) => claim.end_in_background(change),
         }
@@ -232,21 +262,24 @@ async fn run_unless_lost(
     let mut work = Box::pin(AssertUnwindSafe(work).catch_unwind());
     let mut lost = None;
     let outcome = poll_fn(|context| {
-        // Work that ends the claim itself continues after that.
-        let is_lost = || !claim.is_ending() && claim.fence.is_lost();
-        if is_lost() {
+        // If the work ends the claim itself, that is no loss, and the work continues.
+        if !claim.is_ending() && claim.fence.is_lost() {
             return Poll::Ready(None);
         }
         if let Poll::Ready(result) = work.as_mut().poll(context) {
             return Poll::Ready(Some(result.unwrap_or_else(|panic| Err(panic_reason(&*panic)))));
         }
-        // Waiting for the loss costs a watcher, which a short job does not need.
-        let lost = (!claim.is_ending()).then(|| lost.get_or_insert_with(|| claim.fence.lost()));
-        lost.map_or(Poll::Pending, |lost| Pin::new(lost).poll(context).map(|()| None))
+        if claim.is_ending() {
+            return Poll::Pending;
+        }
+        // Start to wait for the loss only now. That costs a watcher on a node, which a job that
+        // completes at its first poll does not need.
+        let lost = lost.get_or_insert_with(|| claim.fence.lost());
+        Pin::new(lost).poll(context).map(|()| None)
     })
     .await;
-    // A destructor in the work must not end the other jobs either.
-    drop(catch_unwind(AssertUnwindSafe(|| drop(work))));
+    // A panic in a destructor of the work must not end the other jobs either.
+    let _ = catch_unwind(AssertUnwindSafe(|| drop(work)));
     outcome
 }
 

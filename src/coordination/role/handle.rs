@@ -1,4 +1,4 @@
-//! What a loop shares with its host: the options, the status, and the requests to stop.
+//! What a `RoleLoop` shares with its handles: the options, the status, and the requests to stop.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -55,7 +55,8 @@ impl RoleHandle {
 
     /// Returns the current status, without I/O. It shows a loss even while the work blocks.
     pub fn status(&self) -> RoleStatus {
-        self.control.status().0
+        let (status, _) = self.control.status();
+        status
     }
 
     /// Waits until the status differs from `seen`.
@@ -70,7 +71,8 @@ impl RoleHandle {
                 if status != seen {
                     return Poll::Ready(());
                 }
-                // A loop whose work blocks cannot report the loss.
+                // Also wait for the loss directly, because a loop whose work blocks its thread
+                // cannot report it.
                 let Some(held) = held else { return Poll::Pending };
                 Pin::new(lost.get_or_insert_with(|| held.lost())).poll(context)
             })
@@ -85,9 +87,12 @@ impl RoleHandle {
     /// effect if the role is not held.
     pub fn resign(&self) {
         let state = self.control.state.lock();
-        let stop = state.held.is_some().then(|| state.tenure_stop.clone());
+        if state.held.is_none() {
+            return;
+        }
+        let stop = state.tenure_stop.clone();
         drop(state);
-        stop.iter().for_each(StopSignal::raise);
+        stop.raise();
     }
 
     /// Asks the loop to stop gracefully, as [`until`](super::RoleLoop::until) does.
@@ -147,8 +152,13 @@ impl HeldRole {
 
 impl RoleControl {
     pub(super) fn new(store: &Store, label: String) -> Self {
-        let (loop_stop, state, wakers) = Default::default();
-        Self { store: store.clone(), label, loop_stop, state, wakers }
+        Self {
+            store: store.clone(),
+            label,
+            loop_stop: StopSignal::default(),
+            state: Mutex::default(),
+            wakers: Arc::default(),
+        }
     }
 
     pub(super) fn change_options(&self, change: impl FnOnce(&mut RoleOptions)) {
@@ -198,7 +208,7 @@ impl RoleControl {
         let held = state.held.clone();
         let gains = state.gains;
         let has_ended = state.has_ended;
-        // The check of a fence can wake tasks.
+        // Unlock first, because checking a fence can wake tasks.
         drop(state);
         let held = held.filter(|held| !has_ended && !held.is_lost());
         (RoleStatus { is_held: held.is_some(), gains, has_ended }, held)

@@ -7,6 +7,13 @@
 //!
 //! One pass is a *tenure*. Each kind of role provides the future that acquires and works. This
 //! module provides the rest: the session, the pauses, the orderly stop and the options.
+//!
+//! The work of a role returns `Result<(), E>`, because a loop that is stopped has no value to
+//! return, and an `Option` would burden every caller.
+//!
+//! The task of a stalled loop cannot act, so the agent notices the stall and stops renewing the
+//! session. Revoking the session would hand the role over sooner, but the blocked thread may still
+//! rely on `valid_until`.
 
 mod handle;
 mod stop;
@@ -96,7 +103,7 @@ pub struct RoleLoop<F, O = ()> {
     control: Arc<RoleControl>,
     /// `None` after the loop has completed.
     tenures: Option<Pin<Box<F>>>,
-    /// The options that only this kind of role has. It shares them with `tenures` too.
+    /// The options that only this kind of role has. They are shared with `tenures` too.
     pub(super) own_options: O,
 }
 
@@ -180,7 +187,8 @@ where
         stop: S,
     ) -> RoleLoop<impl Future<Output = Result<(), E>> + use<F, O, E, S>, O> {
         let Self { control, tenures, own_options } = self;
-        let tenures = tenures.map(|it| Box::pin(run_and_stop(it, stop, Arc::clone(&control))));
+        let tenures =
+            tenures.map(|tenures| Box::pin(run_and_stop(tenures, stop, Arc::clone(&control))));
         RoleLoop { control, tenures, own_options }
     }
 
@@ -255,7 +263,7 @@ async fn run_and_stop<F: Future>(
     .await
 }
 
-/// The options are never pinned.
+/// The future is pinned in its box, and the options are never pinned.
 impl<F, O> Unpin for RoleLoop<F, O> {}
 
 impl<F, O, E> Future for RoleLoop<F, O>

@@ -19,15 +19,15 @@ const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// The longest pause. Work that has run for this time counts as a success.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
-/// The minimum time between two log events.
+/// The minimum time between two log events of one [`LogLimit`].
 const LOG_PAUSE: Duration = Duration::from_secs(60);
 
-/// A shorter stall timeout would take ordinary delays of the scheduler for stalls.
+/// With a shorter stall timeout, ordinary delays of the scheduler would count as stalls.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// One pass of the loop: a session with which a role is acquired and held.
 pub(in crate::coordination) struct Tenure {
-    /// Does not keep the session open.
+    /// A shared handle to the session. Only the loop keeps the session open.
     pub(in crate::coordination) session: Session,
     /// Raised when the work must finish. It then has the time `grace`.
     pub(in crate::coordination) stop: StopSignal,
@@ -52,9 +52,32 @@ impl Tenure {
         async move {
             stop.raised().await;
             if control.has_gained() {
-                // Without a timer, the work is dropped at once.
-                drop(wait_for_timer(&control.store, grace).await);
+                // If the timer fails, there is no grace period, and the work is dropped at once.
+                let _ = wait_for_timer(&control.store, grace).await;
             }
+        }
+    }
+}
+
+/// How a tenure has ended. `E` is the error type of the work.
+enum TenureEnd<E> {
+    /// The work has returned `Ok` without being asked to stop. This ends the loop.
+    Finished,
+    /// After a stop or a resignation, the work has returned `Ok` or was dropped.
+    Stopped,
+    /// Acquiring the role, or the work, has returned an error.
+    WorkFailed(E),
+    /// The session could not be opened or was lost, or the timer of the stall timeout has failed.
+    SessionFailed(Error),
+}
+
+impl<E> TenureEnd<E> {
+    /// Classifies the result of the work, which is `None` if the work was dropped after a stop.
+    fn of_work(result: Option<Result<(), E>>, is_stopping: bool) -> Self {
+        match result {
+            Some(Ok(())) if !is_stopping => Self::Finished,
+            Some(Ok(())) | None => Self::Stopped,
+            Some(Err(failure)) => Self::WorkFailed(failure),
         }
     }
 }
@@ -80,14 +103,16 @@ impl TenureRunner {
         let store = self.control.store.clone();
         let options = self.control.options();
         check_options(&options)?;
+
         while let Some(stop) = self.control.start_tenure() {
-            let mut held_for = Duration::ZERO;
             let open = store.session(options.ttl);
             let open = if options.ends_on_crash { open.end_on_crash() } else { open };
-            let result = match run_unless(stop.raised(), open).await {
-                Err(()) => break,
-                Ok(Err(error)) => Err(error),
-                Ok(Ok(session)) => {
+            let Ok(opened) = run_unless(stop.raised(), open).await else { break };
+
+            let mut held_for = Duration::ZERO;
+            let end = match opened {
+                Err(error) => TenureEnd::SessionFailed(error),
+                Ok(session) => {
                     let session_ref = SessionRef::new(&store, &session)?;
                     let tenure = Tenure {
                         session: Session::shared(&session_ref),
@@ -98,26 +123,31 @@ impl TenureRunner {
                     let overdue = tenure.overdue();
                     let served = Box::pin(run_unless(overdue, serve(tenure)));
                     let watched = run_unless(report_polls(&store, &session_ref, &options), served);
-                    let result = session_ref.run(watched).await;
-                    // A resignation that arrives after the work has returned must not repeat it.
-                    let is_done = !stop.is_raised();
+                    // Check the signal before closing the session. A resignation that arrives after
+                    // the work has returned must not make the loop repeat the work.
+                    let end = match session_ref.run(watched).await {
+                        Ok(served) => TenureEnd::of_work(served.ok(), stop.is_raised()),
+                        Err(error) => TenureEnd::SessionFailed(error),
+                    };
+
                     if let Some(held) = self.control.set_held(None) {
                         held_for = store.now().since(held.since);
                     }
                     // This releases the role. If it fails, the node revokes the lease later.
-                    drop(session.close().await);
-                    result.map(|served| served.map_or(Ok(false), |it| it.map(|()| is_done)))
+                    let _ = session.close().await;
+                    end
                 }
             };
-            match result {
-                Ok(Ok(true)) => break,
-                Ok(Ok(false)) => self.backoff = RoleBackoff::default(),
-                Ok(Err(failure)) => match failure.store_error().filter(|it| it.is_transient()) {
-                    Some(error) => self.log_error(error),
-                    None => return Err(failure),
+
+            match end {
+                TenureEnd::Finished => break,
+                TenureEnd::Stopped => self.backoff = RoleBackoff::default(),
+                TenureEnd::WorkFailed(failure) => match failure.store_error() {
+                    Some(error) if error.is_transient() => self.log_error(error),
+                    _ => return Err(failure),
                 },
-                Err(error) if error.is_transient() => self.log_error(&error),
-                Err(error) => return Err(error.into()),
+                TenureEnd::SessionFailed(error) if error.is_transient() => self.log_error(&error),
+                TenureEnd::SessionFailed(error) => return Err(error.into()),
             }
             self.pause(held_for).await?;
         }
@@ -128,7 +158,7 @@ impl TenureRunner {
     async fn pause(&mut self, held_for: Duration) -> Result<()> {
         let RoleControl { store, loop_stop, .. } = &*self.control;
         let pause = async {
-            // No tenure through a handle with a lost fence can succeed.
+            // If the handle is fenced by a guard that is lost, no further tenure can succeed.
             store.scope().check_fences()?;
             wait_for_timer(store, self.backoff.next_pause(held_for)).await
         };
@@ -161,7 +191,8 @@ fn check_options(options: &RoleOptions) -> Result<()> {
 /// Lets the node renew the session only while this future is polled. Completes only with an error.
 async fn report_polls(store: &Store, session_ref: &SessionRef, options: &RoleOptions) -> Error {
     let Some(timeout) = options.stall_timeout else { return pending().await };
-    // The stall can begin just before the timer expires.
+    // Allow one interval more than the timeout, because a stall can begin just before the next
+    // report is due.
     let interval = timeout / 4;
     loop {
         session_ref.renew_for(timeout.saturating_add(interval));

@@ -59,7 +59,8 @@ fn work_that_is_asked_to_stop_can_still_write() {
         assert!(!guard.is_stopping());
         guard.stopping().await;
         assert!(guard.is_stopping() && !guard.is_lost());
-        guard.store().put("saved", "").await.map(drop)
+        guard.store().put("saved", "").await?;
+        Ok(())
     });
     let mut role = role.until(stop.raised());
     assert!(poll_once(&mut role).is_none());
@@ -180,8 +181,9 @@ fn work_that_releases_the_role_is_not_repeated() {
         *ends.borrow_mut() += 1;
         Ok::<_, Error>(())
     };
-    let mut lock = store.lock("l").hold(async |it| finish(it.release().await?).await);
-    let mut lead = store.election("l").lead("v", async |it| finish(it.resign().await?).await);
+    let mut lock = store.lock("l").hold(async |guard| finish(guard.release().await?).await);
+    let mut lead =
+        store.election("l").lead("v", async |leadership| finish(leadership.resign().await?).await);
     (0..9).find_map(|_| poll_once(&mut lock)).unwrap().unwrap();
     (0..9).find_map(|_| poll_once(&mut lead)).unwrap().unwrap();
     assert_eq!(*ends.borrow(), 2);

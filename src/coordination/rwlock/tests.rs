@@ -30,6 +30,6 @@ fn readers_and_writers_have_separate_directories() {
     assert!(writer.is_lost());
     let lost = block_on(writer.store().txn().then(Op::put("k", "v"))).unwrap_err();
     assert!(lost.is_lost() && !lost.is_unknown(), "{lost}");
-    let over = open_session(&store);
-    assert!(block_on(store.rw_lock("").read(&over)).unwrap_err().is_invalid());
+    let new_session = open_session(&store);
+    assert!(block_on(store.rw_lock("").read(&new_session)).unwrap_err().is_invalid());
 }

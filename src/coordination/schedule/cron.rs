@@ -22,13 +22,14 @@ impl CronTimes {
                 "the pattern or the zone is too long: {len} bytes (limit {MAX_TEXT_BYTES})"
             )));
         }
-        // With years, a valid pattern could later be one that never matches.
+        // Disallow years, because a pattern with a year would stop matching after that year.
         let parser = CronParser::builder().year(Year::Disallowed);
         let cron = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(pattern);
         let cron = cron.map_err(|error| {
             Error::invalid(format!("the cron pattern {pattern:?} is invalid: {error}"))
         })?;
-        // The rules are part of the program, so the due times do not depend on its host.
+        // Use the time zone rules that are compiled in, so that the due times do not depend on the
+        // host.
         let found = TimeZoneDatabase::bundled().get(zone).ok().filter(|zone| !zone.is_unknown());
         let zone = found.ok_or_else(|| {
             Error::invalid(format!(
@@ -46,7 +47,8 @@ impl CronTimes {
         u64::try_from(next.as_millisecond()).ok().filter(|next| *next > time)
     }
 
-    /// Returns the end of the first gap between two times in which a fixed time matches.
+    /// Looks between `after` and `before` for a time of the pattern that the clocks skip, as at the
+    /// start of summer time. Returns the end of the first such gap, at which that run is due.
     ///
     /// `croner` drops such a run if the gap ends on a day that does not match, as in Greenland.
     fn find_matching_gap(&self, after: Timestamp, before: Timestamp) -> Option<Timestamp> {
@@ -54,13 +56,17 @@ impl CronTimes {
             return None;
         }
         let mut offset = self.zone.to_offset(after);
-        let mut changes = self.zone.following(after).take_while(|it| it.timestamp() < before);
-        changes.find_map(|change| {
+        for change in self.zone.following(after).take_while(|change| change.timestamp() < before) {
             let at = change.timestamp();
-            let old = std::mem::replace(&mut offset, change.offset());
-            let skipped = self.search(at, TimeZone::fixed(old), true)?;
-            (skipped.duration_since(at) < offset.duration_since(old)).then_some(at)
-        })
+            let old_offset = std::mem::replace(&mut offset, change.offset());
+            let gap = offset.duration_since(old_offset);
+            // Without the change, this would be the next match.
+            let next = self.search(at, TimeZone::fixed(old_offset), true);
+            if next.is_some_and(|next| next.duration_since(at) < gap) {
+                return Some(at);
+            }
+        }
+        None
     }
 
     fn search(&self, from: Timestamp, zone: TimeZone, is_inclusive: bool) -> Option<Timestamp> {

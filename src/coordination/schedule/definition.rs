@@ -1,4 +1,4 @@
-//! What a program declares.
+//! The definition of a schedule, as a program declares it.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::base::codec::impl_encode;
 use crate::coordination::queue::Enqueue;
 use crate::error::{Error, Result};
 
-/// Every runner keeps all records in memory, and each run writes the record and the job.
+/// The largest value of a job. It is small because every runner keeps all records in memory, and
+/// each run writes the value twice: in the record and in the job.
 const MAX_VALUE_BYTES: usize = 64 << 10;
 
 const MAX_MISSED_RUNS: u16 = 1000;
@@ -147,7 +148,8 @@ impl Schedule {
         let checked = timing.and_then(|timing| {
             let job = job.to_template(store)?;
             let definition = ScheduleDefinition { timing, job, missed_runs, allows_overlap };
-            check_limits(&definition).map(|()| definition)
+            check_limits(&definition)?;
+            Ok(definition)
         });
         match checked {
             Ok(definition) => Ok((name, definition)),

@@ -71,8 +71,8 @@ impl ScheduleInfo {
     }
 
     fn of_record(name: String, record: ScheduleRecord, now: u64) -> Self {
-        let next_due =
-            Timetable::new(&record.definition.timing).map(|it| it.next_after(record.cursor));
+        let timetable = Timetable::new(&record.definition.timing);
+        let next_due = timetable.as_ref().ok().and_then(|times| times.next_after(record.cursor));
         Self {
             name,
             timing: record.definition.timing.to_string(),
@@ -82,10 +82,11 @@ impl ScheduleInfo {
             runs: record.runs,
             skipped: record.skipped,
             last_job: record.last_job,
-            // A slice would keep the value of the job in memory.
+            // Copy the name. A slice would keep the whole record in memory, with the value of the
+            // job.
             queue: Bytes::copy_from_slice(&record.definition.job.queue),
-            error: next_due.as_ref().err().map(ToString::to_string),
-            next_due: next_due.ok().flatten().map(to_system_time),
+            error: timetable.err().map(|error| error.to_string()),
+            next_due: next_due.map(to_system_time),
         }
     }
 }
@@ -124,7 +125,7 @@ impl ScheduleSummary {
             timing: record.definition.timing.to_string(),
             queue: String::from_utf8_lossy(&record.definition.job.queue).into_owned(),
             is_paused: record.is_paused,
-            next_due_ms: timetable.and_then(|it| it.next_after(record.cursor)),
+            next_due_ms: timetable.and_then(|times| times.next_after(record.cursor)),
             runs: record.runs,
             skipped: record.skipped,
         }

@@ -10,6 +10,14 @@
 //! A schedule is one reserved key. The state machine knows nothing of schedules or of the wall
 //! clock. Runners hold no role: they compete with a condition on the revision of the record.
 //!
+//! That condition already makes each due time unique, so an elected runner would add no safety. Its
+//! session would cost log entries in an idle cluster, and its death would delay all schedules for a
+//! TTL. The cost of competing is that the clock that is furthest ahead decides, so one wrong clock
+//! can silence a schedule until it is reset.
+//!
+//! The rules of the time zones are compiled into the program. The zone files of hosts differ, and
+//! runners of one build must compute the same due times.
+//!
 //! # Invariants
 //!
 //! - Every write of a record has the condition that the record is unchanged since it was read.
@@ -93,11 +101,14 @@ impl Schedules {
     /// Declares the given schedules, and then runs *all* schedules: see [`ScheduleRunner`].
     pub fn run(&self, schedules: impl IntoIterator<Item = Schedule>) -> ScheduleRunner {
         let mut names = BTreeSet::new();
-        let checked = schedules.into_iter().map(|schedule| match schedule.check(&self.store)? {
-            (name, _) if !names.insert(name.clone()) => {
-                Err(Error::invalid(format!("two schedules are named {name:?}: rename one of them")))
+        let checked = schedules.into_iter().map(|schedule| {
+            let (name, definition) = schedule.check(&self.store)?;
+            if names.contains(&name) {
+                let text = format!("two schedules are named {name:?}: rename one of them");
+                return Err(Error::invalid(text));
             }
-            checked => Ok(checked),
+            names.insert(name.clone());
+            Ok((name, definition))
         });
         ScheduleRunner::new(self, checked.collect())
     }
@@ -139,7 +150,8 @@ impl Schedules {
     /// The errors of [`Schedules`].
     pub fn resume(&self, name: impl Into<String>) -> Call<()> {
         self.change(name.into(), |record, now| {
-            if std::mem::take(&mut record.is_paused) {
+            if record.is_paused {
+                record.is_paused = false;
                 record.skip_until(now);
             }
         })
@@ -181,7 +193,8 @@ impl Schedules {
                 }
                 let id = record::triggered_job_id(&name, clock.now(), revision);
                 let job = record.add_run(&context.store, id);
-                if record.write(&context, &name, revision, Some(job)).await?.is_some() {
+                let written_at = record.write(&context, &name, revision, Some(job)).await?;
+                if written_at.is_some() {
                     return Ok(record.last_job);
                 }
             }
@@ -242,9 +255,11 @@ impl Schedules {
                 let (before, revision) = read_existing(&context, &name).await?;
                 let mut record = before.clone();
                 change(&mut record, clock.now());
-                if record == before
-                    || record.write(&context, &name, revision, None).await?.is_some()
-                {
+                if record == before {
+                    return Ok(());
+                }
+                let written_at = record.write(&context, &name, revision, None).await?;
+                if written_at.is_some() {
                     return Ok(());
                 }
             }
@@ -262,7 +277,8 @@ impl fmt::Debug for Schedules {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum UnreadableRecord {
     Replace,
-    /// An old process that restarts during an upgrade must not erase the cursor of a newer one.
+    /// Leaves the record unchanged. A process with an old release that restarts during an upgrade
+    /// must not erase the cursor that a newer release has written.
     Keep,
 }
 
@@ -283,7 +299,8 @@ async fn declare(
             Some(Err(_)) if unreadable == UnreadableRecord::Keep => return Ok(false),
             Some(Err(_)) | None => ScheduleRecord::new(definition.clone(), clock.now()),
         };
-        if record.write(context, name, revision, None).await?.is_some() {
+        let written_at = record.write(context, name, revision, None).await?;
+        if written_at.is_some() {
             return Ok(true);
         }
     }

@@ -17,7 +17,8 @@ use crate::error::{Error, ErrorKind, Result};
 /// The first byte of a record. A build skips the records of a version that it does not know.
 const VERSION: u64 = 1;
 
-/// How far, in milliseconds, a cursor can be in the future without a report. Clocks always differ.
+/// How far, in milliseconds, a cursor can be in the future before it is reported as ahead. The
+/// clocks of different machines always differ a little.
 const CLOCK_TOLERANCE: u64 = 60_000;
 
 /// How late, in milliseconds, a run can be with [`MissedRuns::Skip`].
@@ -71,14 +72,17 @@ impl ScheduleRecord {
     }
 
     pub(super) fn redefined(mut self, definition: ScheduleDefinition, now: u64) -> Self {
-        // The new due times must not run for the past.
+        // Move the cursor to now, so that the new timing causes no runs for the past.
         if definition.timing != self.definition.timing {
             self.skip_until(now);
         }
         Self { definition, ..self }
     }
 
-    /// Skips the due times up to `time`. A build that cannot compute them does not count them.
+    /// Moves the cursor to `time`, unless it is later, and counts the due times in between as
+    /// skipped.
+    ///
+    /// A build that cannot compute the due times counts none.
     pub(super) fn skip_until(&mut self, time: u64) {
         let timetable = Timetable::new(&self.definition.timing);
         let skipped = timetable.map_or(0, |timetable| timetable.count(self.cursor, time));
@@ -113,7 +117,7 @@ impl ScheduleRecord {
 
     /// Writes the record and its new job, unless the stored record has changed since `read_at`.
     ///
-    /// Returns the revision of the write.
+    /// Returns the revision of the write, or `None` if the stored record has changed.
     pub(super) async fn write(
         &self,
         context: &CallContext,
@@ -150,7 +154,7 @@ pub(super) fn job_id(name: &str, due: u64) -> String {
     format!("{JOB_ID_PREFIX}{name}@{due}")
 }
 
-/// The revision of the record makes the id unique, whatever the clock shows.
+/// Returns the id of a triggered job. The revision makes it unique, whatever the clock shows.
 pub(super) fn triggered_job_id(name: &str, now: u64, read_at: Revision) -> String {
     format!("{}+{}", job_id(name, now), read_at.get())
 }

@@ -22,10 +22,12 @@ use crate::base::time::Instant;
 use crate::coordination::role::{LogLimit, RoleBackoff, run_unless};
 use crate::error::{Error, Result};
 
-/// The longest wait, and so the time within which a step of the wall clock is noticed.
+/// The longest time for which a runner sleeps. It notices a step of the wall clock within this
+/// time.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// The longest time for which a runner leaves a due time to the runner that has written last.
+/// The longest time for which a runner waits after a due time, so that the runner that has written
+/// the record last can handle it alone.
 const MAX_HOLD_BACK: Duration = Duration::from_secs(1);
 
 /// The number of schedules whose requests are pending at once, so that they share commits.
@@ -75,9 +77,11 @@ impl ScheduleRunner {
         let Schedules { store, clock } = schedules.clone();
         let context = CallContext::new(store.clone());
         let steps = async move {
-            // A full store refuses declarations, which must not hold up the stored schedules.
+            // Declare and run concurrently. A full store refuses declarations, and that must not
+            // hold up the schedules that are already stored.
             let both = try_join(declare_all(&context, &clock, given?), run_all(&context, &clock));
-            run_fenced(&context.store, both).await.map(drop)
+            run_fenced(&context.store, both).await?;
+            Ok(())
         };
         Self { store, steps: Some(Box::pin(steps)), stop: Box::pin(pending()) }
     }
@@ -163,7 +167,8 @@ async fn run_all(context: &CallContext, clock: &WallClock) -> Result<()> {
 struct RunnerContext<'a> {
     context: &'a CallContext,
     clock: &'a WallClock,
-    /// From 0 to 255. Runners with a lower rank hold back for a shorter time.
+    /// A number from 0 to 255 that differs between runners. A runner with a lower rank waits for a
+    /// shorter time after a due time, so that the runners do not all propose at once.
     rank: u32,
 }
 
@@ -173,11 +178,14 @@ impl RunnerContext<'_> {
         let store = &self.context.store;
         let mut listing = store.watch(all_records()).list().await?;
         let mut schedules = WatchedSchedules::default();
-        listing.kvs.drain(..).for_each(|kv| schedules.insert(&kv));
+        for kv in listing.kvs.drain(..) {
+            schedules.insert(&kv);
+        }
         loop {
             while let Some(batch) = listing.watcher.try_next()? {
                 schedules.apply(&batch);
             }
+
             let mut due = Vec::new();
             let mut pause = MAX_WAIT;
             let now = store.now();
@@ -188,16 +196,23 @@ impl RunnerContext<'_> {
                     left => pause = pause.min(left),
                 }
             }
+
             if due.is_empty() {
                 match run_unless(listing.watcher.next(), wait_for_timer(store, pause)).await {
                     Ok(waited) => waited?,
-                    Err(batch) => schedules.apply(&batch.ok_or_else(Error::closed)??),
+                    Err(next) => {
+                        let Some(batch) = next else { return Err(Error::closed()) };
+                        schedules.apply(&batch?);
+                    }
                 }
                 continue;
             }
-            // The longest wait comes first, so that frequent schedules cannot starve the others.
+
+            // Run the schedules that have waited longest first, so that frequent schedules cannot
+            // starve the others.
             due.sort_by_key(|schedule| schedule.not_before);
-            join_all(due.into_iter().take(MAX_CONCURRENT_RUNS).map(|it| it.run(self))).await;
+            let batch = due.into_iter().take(MAX_CONCURRENT_RUNS);
+            join_all(batch.map(|schedule| schedule.run(self))).await;
         }
     }
 }
@@ -209,9 +224,11 @@ struct WatchedSchedules(BTreeMap<Bytes, WatchedSchedule>);
 impl WatchedSchedules {
     fn apply(&mut self, batch: &WatchBatch) {
         for event in batch {
-            match event.kv().version() {
-                0 => drop(self.0.remove(event.key())),
-                _ => self.insert(event.kv()),
+            let is_deletion = event.kv().version() == 0;
+            if is_deletion {
+                self.0.remove(event.key());
+            } else {
+                self.insert(event.kv());
             }
         }
     }
@@ -230,7 +247,8 @@ impl WatchedSchedules {
 struct WatchedSchedule {
     name: String,
     revision: Revision,
-    parsed: Result<(ScheduleRecord, Timetable)>,
+    /// An error if this build cannot run the schedule.
+    parsed: Result<ParsedSchedule>,
     /// `None` if the runner has nothing to do until the record changes.
     next_due: Option<u64>,
     /// Whether this runner has written this version.
@@ -243,15 +261,32 @@ struct WatchedSchedule {
     log: LogLimit,
 }
 
+/// A record, with the timetable of its definition.
+struct ParsedSchedule {
+    record: ScheduleRecord,
+    timetable: Timetable,
+}
+
+impl ParsedSchedule {
+    fn new(kv: &KeyValue) -> Result<Self> {
+        let record = ScheduleRecord::decode(kv)?;
+        let timetable = Timetable::new(&record.definition.timing)?;
+        Ok(Self { record, timetable })
+    }
+
+    /// Returns the first due time that is not handled, or `None` while the schedule is paused.
+    fn next_due(&self) -> Option<u64> {
+        if self.record.is_paused { None } else { self.timetable.next_after(self.record.cursor) }
+    }
+}
+
 impl WatchedSchedule {
     fn new(kv: &KeyValue) -> Self {
-        let parsed = ScheduleRecord::decode(kv)
-            .and_then(|record| Timetable::new(&record.definition.timing).map(|it| (record, it)));
-        let active = parsed.as_ref().ok().filter(|(record, _)| !record.is_paused);
+        let parsed = ParsedSchedule::new(kv);
         Self {
             name: name_of(kv.key()),
             revision: kv.mod_revision(),
-            next_due: active.and_then(|(record, timetable)| timetable.next_after(record.cursor)),
+            next_due: parsed.as_ref().ok().and_then(ParsedSchedule::next_due),
             parsed,
             has_written_last: false,
             replaced_at: None,
@@ -263,7 +298,7 @@ impl WatchedSchedule {
 
     /// Returns the time until the next attempt, and reports a schedule that cannot become due.
     fn time_left(&mut self, now: Instant, wall_time: u64, rank: u32) -> Duration {
-        let (record, timetable) = match &self.parsed {
+        let ParsedSchedule { record, timetable } = match &self.parsed {
             Ok(parsed) => parsed,
             Err(error) => {
                 self.report(now, error);
@@ -275,12 +310,15 @@ impl WatchedSchedule {
             let ahead = Duration::from_millis(record.cursor - wall_time);
             tracing::warn!(%schedule, ?ahead, "the cursor of a schedule is in the future");
         }
+
         let Some(due) = self.next_due else { return Duration::MAX };
         if wall_time < due {
             self.not_before = None;
             return Duration::from_millis(due - wall_time);
         }
-        // Without this, every runner would propose a transaction for every due time.
+        // The runner that has written last tries at once. The others hold back for a time that
+        // depends on their rank. Otherwise every runner would propose a transaction for every due
+        // time.
         let hold_back = || {
             let gap = timetable.next_after(due).map_or(u64::MAX, |next| next - due);
             Duration::from_millis(gap / 2).min(MAX_HOLD_BACK) * (rank + 64) / 320
@@ -307,15 +345,20 @@ impl WatchedSchedule {
 
     async fn try_run(&mut self, runner: &RunnerContext<'_>) -> Result<()> {
         let RunnerContext { context, clock, .. } = runner;
-        let (before, timetable) = self.parsed.as_ref().map_err(Error::duplicate)?;
-        // The clock comes first. Otherwise a job that has just finished could skip a later run.
-        let mut record = before.clone();
+        let ParsedSchedule { record: before, timetable } =
+            self.parsed.as_ref().map_err(Error::duplicate)?;
+
+        // Read the clock before checking the previous job. Otherwise a run that became due after
+        // that job ended could be skipped.
         let now = clock.now();
-        let due = record.advance(timetable, now, before.would_overlap(context).await?);
+        let overlaps = before.would_overlap(context).await?;
+        let mut record = before.clone();
+        let due = record.advance(timetable, now, overlaps);
         if record != *before {
             let job = due.map(|due| record.add_run(&context.store, job_id(&self.name, due)));
             self.replaced_at = record.write(context, &self.name, self.revision, job).await?;
-            // Either way, the watcher delivers a newer version.
+            // Whether this write or that of another runner has succeeded, the watcher delivers a
+            // newer version of the record.
             self.next_due = None;
         }
         Ok(())
@@ -330,9 +373,9 @@ struct RunnerRetries {
 }
 
 impl RunnerRetries {
-    /// Waits before the next attempt, or fails if the error cannot pass.
+    /// Waits before the next attempt, or returns `error` if a retry cannot help.
     async fn pause(&mut self, store: &Store, error: Error, ran_for: Duration) -> Result<()> {
-        // A member that returns can repair a damaged value.
+        // Retry after damage too: a member that comes back may have a good copy of the value.
         if !error.is_transient() && !error.is_compacted() && !error.is_corrupt() {
             return Err(error);
         }

@@ -128,9 +128,12 @@ fn many_runners_write_once_for_a_due_time_and_never_in_between() {
         *bench.time.lock() = time;
         for _ in 0..300 {
             bench.node.advance_clock(Duration::from_millis(10));
-            // No runner learns of a write in the step in which it happens.
+            // Notify the watchers before polling the runners, so that no runner learns of a write
+            // in the step in which it happens.
             bench.node.notify_watchers(crate::base::time::Instant::default());
-            runners.iter_mut().for_each(|runner| assert!(poll_once(runner).is_none()));
+            for runner in &mut *runners {
+                assert!(poll_once(runner).is_none());
+            }
         }
         bench.take_writes()
     };
@@ -233,7 +236,9 @@ fn an_overlapping_run_is_skipped_or_waits() {
     {
         let bench = ScheduleBench::new();
         let mut runner = bench.start([bench.hourly("a").missed_runs(policy)]);
-        (11..=14).for_each(|hour| bench.run_at(hour * HOUR, &mut runner));
+        for hour in 11..=14 {
+            bench.run_at(hour * HOUR, &mut runner);
+        }
         assert_eq!(bench.jobs(), ids("a", [11]));
         bench.cancel_last_job("a");
         bench.run_at(14 * HOUR + 1, &mut runner);
@@ -376,7 +381,8 @@ fn a_full_queue_and_bad_records_hold_up_no_other_schedule() {
     bench.run_at(11 * HOUR, &mut runner);
     assert_eq!((bench.counts("full"), bench.counts("good")), ((0, 0), (1, 0)));
     let all = bench.schedules.list().wait().unwrap();
-    let bad: Vec<_> = all.iter().filter(|it| it.error.is_some()).map(|it| &it.name).collect();
+    let bad: Vec<_> =
+        all.iter().filter(|info| info.error.is_some()).map(|info| &info.name).collect();
     assert_eq!(bad, ["garbage", "mars", "zero"]);
     let reason = if cfg!(feature = "cron") { "is unknown" } else { "with the feature \"cron\"" };
     assert!(bench.info("mars").error.unwrap().contains(reason));

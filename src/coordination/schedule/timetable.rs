@@ -18,7 +18,7 @@ const MAX_COUNT: usize = 10_000;
 pub(super) enum Timing {
     /// In milliseconds.
     Every(u64),
-    /// The texts of the user.
+    /// The pattern and the zone, as the user has written them.
     Cron { pattern: String, zone: String },
 }
 
@@ -65,7 +65,7 @@ impl Timetable {
         next.filter(|next| *next <= MAX_TIME)
     }
 
-    /// Counts the due times after `after` and up to `until`. A pattern has a limit.
+    /// Counts the due times after `after` and up to `until`. For a pattern, stops at `MAX_COUNT`.
     pub(super) fn count(&self, after: u64, until: u64) -> u64 {
         match self {
             Self::Every(interval) => (until / interval).saturating_sub(after / interval),
@@ -78,12 +78,17 @@ impl Timetable {
     ///
     /// The work is logarithmic in the length of the span, so no outage is too long.
     pub(super) fn oldest_of_latest(&self, after: u64, until: u64, runs: usize) -> Option<u64> {
+        // Search for the earliest time after which at most `runs` due times remain.
         let has_more = |after| self.between(after, until).nth(runs).is_some();
         let mut low = after;
         let mut high = if has_more(after) { until } else { after };
         while high - low > 1 {
             let middle = low.midpoint(high);
-            *(if has_more(middle) { &mut low } else { &mut high }) = middle;
+            if has_more(middle) {
+                low = middle;
+            } else {
+                high = middle;
+            }
         }
         self.between(high, until).next()
     }

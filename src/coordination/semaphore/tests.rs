@@ -60,7 +60,9 @@ fn a_release_wakes_only_the_callers_that_it_may_unblock() {
     let session = open_session(&store);
     let mut holders = Vec::from([(); 2].map(|()| block_on(semaphore.acquire(&session)).unwrap()));
     let mut waiting = Vec::from([(); 6].map(|()| (semaphore.acquire(&session), WakeSignal::new())));
-    waiting.iter_mut().for_each(|(call, signal)| assert!(signal.poll(call).is_none()));
+    for (call, signal) in &mut waiting {
+        assert!(signal.poll(call).is_none());
+    }
     // Release the second holder, then the first, and so on.
     for (at, woken) in [(1, 2), (0, 1), (1, 2), (0, 1)] {
         drop(holders.remove(at));

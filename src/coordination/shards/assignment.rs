@@ -1,4 +1,13 @@
 //! Which worker should own which shard.
+//!
+//! Every worker computes the assignment from the registered workers and the current owners, so no
+//! process has a plan that its death could interrupt. A leader that stored the assignment would add
+//! an election, a second set of keys that outgrows one transaction, and a pause after its death.
+//! Rendezvous hashing needs no owners as input, but gives the workers very different counts.
+//!
+//! The number of shards is stored until a call resets it. If it lasted only while workers run, a
+//! restart of all workers could change it by accident, and send keys to other shards than their
+//! data.
 
 /// Returns the worker that should own each shard. Workers are numbered from 0.
 ///
@@ -14,13 +23,20 @@ pub(super) fn assign(workers: usize, owners: &[Option<usize>]) -> Vec<Option<usi
     let share = owners.len() / workers;
     let remainder = owners.len() % workers;
     let mut counts = vec![0; workers];
-    owners.iter().flatten().for_each(|worker| counts[*worker] += 1);
-    // The remainder goes first to the workers for which it saves a move.
+    for worker in owners.iter().flatten() {
+        counts[*worker] += 1;
+    }
+
+    // Each worker has room for `share` shards, and `remainder` workers for one more. Prefer the
+    // workers that already own more than `share`, because that saves a move.
     let mut by_need: Vec<usize> = (0..workers).collect();
     by_need.sort_by_key(|worker| counts[*worker] <= share);
     let mut room = vec![share; workers];
-    by_need[..remainder].iter().for_each(|worker| room[*worker] += 1);
+    for worker in &by_need[..remainder] {
+        room[*worker] += 1;
+    }
 
+    // Owners keep their shards as far as they have room.
     let mut assigned = vec![None; owners.len()];
     for (assignee, owner) in assigned.iter_mut().zip(owners) {
         if let Some(worker) = owner.filter(|worker| room[*worker] > 0) {
@@ -28,8 +44,12 @@ pub(super) fn assign(workers: usize, owners: &[Option<usize>]) -> Vec<Option<usi
             *assignee = Some(worker);
         }
     }
+
+    // The other shards fill the remaining room.
     let mut places = (0..workers).flat_map(|worker| std::iter::repeat_n(worker, room[worker]));
-    assigned.iter_mut().filter(|it| it.is_none()).for_each(|assignee| *assignee = places.next());
+    for assignee in assigned.iter_mut().filter(|assignee| assignee.is_none()) {
+        *assignee = places.next();
+    }
     assigned
 }
 
@@ -69,7 +89,8 @@ mod tests {
     }
 
     fn is_balanced(workers: usize, owners: &[Option<usize>]) -> bool {
-        let counts = (0..workers).map(|it| owners.iter().filter(|own| **own == Some(it)).count());
+        let counts = (0..workers)
+            .map(|worker| owners.iter().filter(|owner| **owner == Some(worker)).count());
         !owners.contains(&None) && counts.clone().max() <= counts.min().map(|least| least + 1)
     }
 
@@ -78,10 +99,11 @@ mod tests {
     fn every_assignment_is_balanced_minimal_and_stable() {
         for workers in 1..=4 {
             let balanced: Vec<_> =
-                all_owners(workers).filter(|it| is_balanced(workers, it)).collect();
+                all_owners(workers).filter(|owners| is_balanced(workers, owners)).collect();
             for owners in all_owners(workers) {
                 let assigned = assign(workers, &owners);
-                let moves = |to: &Vec<_>| owners.iter().zip(to).filter(|(a, b)| a != b).count();
+                let moves =
+                    |to: &Vec<_>| owners.iter().zip(to).filter(|(old, new)| old != new).count();
                 assert!(is_balanced(workers, &assigned), "{owners:?}");
                 assert_eq!(Some(moves(&assigned)), balanced.iter().map(moves).min(), "{owners:?}");
                 for shard in (0..5).filter(|shard| owners[*shard] != assigned[*shard]) {

@@ -215,8 +215,8 @@ impl Shards {
         let keys = self.keys();
         Call::new(&self.store, async move |context| {
             let ShardKeys { count_key, workers, owners, .. } = keys?;
-            let is_unused =
-                [workers, owners].map(|it| Compare::version(KeyRange::prefix(it)).equals(0));
+            let is_unused = [workers, owners]
+                .map(|prefix| Compare::version(KeyRange::prefix(prefix)).equals(0));
             let txn = context.store.txn().when(is_unused).then(Op::delete(count_key));
             Ok(context.run(txn).await?.succeeded())
         })
@@ -259,8 +259,9 @@ impl ShardKeys {
     fn read_owners<'a>(&'a self, mirror: &'a DirectoryMirror) -> Vec<Option<&'a KeyValue>> {
         let mut owners = vec![None; self.count];
         for kv in mirror.below(&self.owners) {
-            let index = str::from_utf8(&kv.key()[self.owners.len()..]).ok();
-            if let Some(owner) = index.and_then(|it| owners.get_mut(it.parse::<usize>().ok()?)) {
+            let name = str::from_utf8(&kv.key()[self.owners.len()..]).ok();
+            let index = name.and_then(|name| name.parse::<usize>().ok());
+            if let Some(owner) = index.and_then(|index| owners.get_mut(index)) {
                 *owner = Some(kv);
             }
         }

@@ -16,16 +16,19 @@ use crate::coordination::role::{RoleBackoff, StopSignal};
 use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::Result;
 
-/// A shard from the moment when the worker sees its own key until that key and the work are gone.
+/// The ownership of one shard by this worker.
+///
+/// A slot exists from when the worker sees its own key for the shard until that key and the future
+/// of the work are gone.
 ///
 /// A slot that has begun to stop never runs again, because a release may be on its way.
 pub(super) struct ShardSlot {
-    /// Dropping it releases nothing.
+    /// A guard for work, so dropping it releases nothing. The worker deletes the key itself.
     guard: LockGuard,
     stop: StopSignal,
     /// Set while a future of the work exists.
     running: Option<AbortHandle>,
-    /// When the work starts, or, after the stop, when it is dropped.
+    /// When the work starts next. After a stop, this is instead when the work is dropped.
     pub(super) due: Option<Instant>,
     started_at: Instant,
     backoff: RoleBackoff,
@@ -59,9 +62,14 @@ impl ShardSlot {
         self.guard.entry().mark_removed();
     }
 
+    /// Aborts the work if it is overdue or the shard is lost, and returns what else is due.
     pub(super) fn advance(&mut self, now: Instant, index: usize) -> SlotAction {
         let is_lost = self.guard.is_lost();
-        let is_due = self.due.take_if(|due| is_lost || *due <= now).is_some();
+        let is_due = self.due.is_some_and(|due| is_lost || due <= now);
+        if is_due {
+            self.due = None;
+        }
+
         match &self.running {
             Some(running) if is_lost || is_due => running.abort(),
             None if is_lost || self.stop.is_raised() => {
@@ -105,20 +113,27 @@ pub(super) struct ShardRun {
     abort: AbortRegistration,
 }
 
+/// The end of a [`ShardRun`].
+pub(super) struct ShardRunEnd {
+    pub(super) index: usize,
+    /// The text of the error or the panic. `None` if the work has returned `Ok` or was aborted.
+    pub(super) failure: Option<String>,
+}
+
 impl ShardRun {
-    /// Returns the index of the shard, and the text of an error or a panic.
+    /// Runs `work` until it returns, panics or is aborted.
     pub(super) async fn run<E: fmt::Display>(
         self,
         work: impl AsyncFnOnce(Shard) -> Result<(), E>,
-    ) -> (usize, Option<String>) {
+    ) -> ShardRunEnd {
         let index = self.shard.index;
         let shard = self.shard;
         let work = async move { work(shard).await.err().map(|error| format!("{error:#}")) };
         let failure = match AssertUnwindSafe(Abortable::new(work, self.abort)).catch_unwind().await
         {
-            Ok(ended) => ended.ok().flatten(),
+            Ok(unless_aborted) => unless_aborted.unwrap_or(None),
             Err(panic) => Some(format!("the work panicked: {}", panic_text(&*panic))),
         };
-        (index, failure)
+        ShardRunEnd { index, failure }
     }
 }

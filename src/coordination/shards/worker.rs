@@ -1,8 +1,8 @@
 //! A worker: it compares the keys of the shards with the assignment, and removes the difference.
 //!
 //! The worker learns what it owns only from its mirror of the keys, never from a response. So a
-//! write with an unknown outcome needs no care. It has one watcher, one timer and one write in
-//! flight, whatever the number of its shards is.
+//! write with an unknown outcome needs no special handling. The worker has one watcher, one timer
+//! and at most one write in flight, however many shards it owns.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use super::assignment::assign;
-use super::slot::{ShardRun, ShardSlot, SlotAction};
+use super::slot::{ShardRun, ShardRunEnd, ShardSlot, SlotAction};
 use super::{Shard, ShardKeys, Shards};
 use crate::api::call::{Call, wait_for_timer};
 use crate::api::watch::Pull;
@@ -46,28 +46,33 @@ pub(super) async fn serve<E: fmt::Display>(
 ) -> Result<()> {
     let mut worker = ShardWorker::start(&shards, name, &tenure).await?;
     tenure.begin(None);
+
     let mut stop = Box::pin(async move { tenure.stop.raised().await }.fuse());
     let mut runs = FuturesUnordered::new();
     let steps = poll_fn(move |context| {
         if stop.as_mut().poll(context).is_ready() {
-            // Leave first, so that the others take each shard as soon as it is released.
+            // Unregister first, so that the other workers take each shard as soon as it is
+            // released.
             worker.registration = None;
             worker.plan = None;
             worker.is_outdated = true;
         }
+
         worker.poll_events(context)?;
         let has_reconciled = std::mem::take(&mut worker.is_outdated);
         if has_reconciled {
             runs.extend(worker.reconcile()?.into_iter().map(|run| run.run(work.clone())));
         }
-        while let Poll::Ready(Some((index, failure))) = runs.poll_next_unpin(context) {
+        while let Poll::Ready(Some(ShardRunEnd { index, failure })) = runs.poll_next_unpin(context)
+        {
             worker.finish(index, failure);
         }
+
         if worker.registration.is_none() && runs.is_empty() {
             // Closing the session releases the remaining shards with one write.
             return Poll::Ready(Ok(()));
         }
-        // A new write or timer starts with the next poll.
+        // `reconcile` may have created a write or a timer, which starts only when it is polled.
         if has_reconciled || worker.is_outdated {
             context.waker().wake_by_ref();
         }
@@ -76,10 +81,31 @@ pub(super) async fn serve<E: fmt::Display>(
     run_fenced(&shards.store, steps).await
 }
 
-/// For each shard, the lease and the token of its owner, and whether this worker should own it.
+/// The current and the intended ownership of all shards, by index.
 struct ShardPlan {
-    owners: Vec<Option<(LeaseId, Revision)>>,
+    owners: Vec<Option<Ownership>>,
+    /// Whether this worker should own the shard.
     is_assigned: Vec<bool>,
+}
+
+/// What the key of an owner says about a shard.
+#[derive(Clone, Copy)]
+struct Ownership {
+    lease: LeaseId,
+    token: Revision,
+}
+
+/// A transaction in flight that claims or releases shards.
+struct ShardWrite {
+    txn: Txn,
+    /// The revision of the mirror from which the transaction was derived.
+    derived_at: Revision,
+}
+
+/// The timer for the earliest time at which a slot or a retry is due.
+struct WorkerTimer {
+    due: Instant,
+    call: Call<()>,
 }
 
 struct ShardWorker {
@@ -91,19 +117,20 @@ struct ShardWorker {
     /// `None` after a stop.
     registration: Option<LockGuard>,
     mirror: DirectoryMirror,
-    /// `None` after the mirror or the registration has changed. Failing work must not recompute it.
+    /// The cached plan. It is reset only when the mirror or the registration changes, so that work
+    /// that fails often does not cause it to be computed again.
     plan: Option<ShardPlan>,
     slots: Vec<Option<ShardSlot>>,
     /// Whether something has happened since the last call of `reconcile`.
     is_outdated: bool,
-    /// The write in flight, and the revision of the mirror from which it was derived.
-    write: Option<(Txn, Revision)>,
-    /// The next write waits until the mirror has this revision. Otherwise it would be a repeat.
+    write: Option<ShardWrite>,
+    /// The next write waits until the mirror has reached this revision. A write that is derived
+    /// from an older state would repeat the previous one.
     awaited_revision: Revision,
     /// After an error, the next write waits until this time.
     retry_at: Option<Instant>,
     backoff: RoleBackoff,
-    timer: Option<(Instant, Call<()>)>,
+    timer: Option<WorkerTimer>,
     log_limit: LogLimit,
 }
 
@@ -112,14 +139,17 @@ impl ShardWorker {
     async fn start(shards: &Shards, name: String, tenure: &Tenure) -> Result<Self> {
         let store = shards.store.clone();
         let keys = shards.keys()?;
-        // Register first: `reset` cannot delete the count after that.
+        // Register before checking the count, because `reset` cannot delete the count while a
+        // worker is registered.
         let options =
             EnterOptions { suffix: format!("-{}", keys.count), ..EnterOptions::default() };
         let registration =
             register(&store, &tenure.session, &keys.workers, &name, options)?.await?;
+
         let directory = keys.directory.clone();
         let open = async move |context| DirectoryMirror::open(&context, directory).await;
         let mirror = Call::new(&store, open).await?;
+
         let key = || keys.count_key.clone();
         keys.check_count(mirror.get(&key()))?;
         if mirror.get(&key()).is_none() {
@@ -130,6 +160,7 @@ impl ShardWorker {
                 keys.check_count(done.get(0)?.kv.as_ref())?;
             }
         }
+
         Ok(Self {
             session_ref: SessionRef::new(&store, &tenure.session)?,
             slots: (0..keys.count).map(|_| None).collect(),
@@ -152,7 +183,7 @@ impl ShardWorker {
 
     /// Polls the mirror, the write and the timer.
     fn poll_events(&mut self, context: &mut Context<'_>) -> Result<()> {
-        if let Some((txn, derived_at)) = &mut self.write
+        if let Some(ShardWrite { txn, derived_at }) = &mut self.write
             && let Poll::Ready(result) = Pin::new(txn).poll(context)
         {
             match result.map_err(map_missing_lease) {
@@ -172,13 +203,15 @@ impl ShardWorker {
             self.write = None;
             self.is_outdated = true;
         }
+
         while let Poll::Ready(changed) = self.mirror.poll_item(context) {
             changed?;
             self.plan = None;
             self.is_outdated = true;
         }
-        if let Some((_, timer)) = &mut self.timer
-            && let Poll::Ready(expired) = Pin::new(timer).poll(context)
+
+        if let Some(timer) = &mut self.timer
+            && let Poll::Ready(expired) = Pin::new(&mut timer.call).poll(context)
         {
             expired?;
             self.timer = None;
@@ -191,14 +224,19 @@ impl ShardWorker {
     fn reconcile(&mut self) -> Result<Vec<ShardRun>> {
         let now = self.store.now();
         let lease = self.session_ref.lease();
-        let ShardPlan { owners, is_assigned } =
-            self.plan.take().map_or_else(|| self.new_plan(), Ok)?;
+        let ShardPlan { owners, is_assigned } = match self.plan.take() {
+            Some(plan) => plan,
+            None => self.new_plan()?,
+        };
+
         let mut runs = Vec::new();
         let mut releases = Vec::new();
         let mut claims = Vec::new();
         for (index, owner) in owners.iter().enumerate() {
-            let token = owner.filter(|owner| owner.0 == lease).map(|owner| owner.1);
-            if let (None, Some(token)) = (&self.slots[index], token) {
+            let token = owner.filter(|owner| owner.lease == lease).map(|owner| owner.token);
+            if self.slots[index].is_none()
+                && let Some(token) = token
+            {
                 let session_ref = self.session_ref.clone();
                 let key = self.keys.owner(index);
                 let fence = Fence::watched_by_holder(&self.store, session_ref, key, token)?;
@@ -210,6 +248,7 @@ impl ShardWorker {
                 }
                 continue;
             };
+
             let is_owned = token == Some(slot.token());
             if !is_owned {
                 slot.mark_lost();
@@ -220,14 +259,20 @@ impl ShardWorker {
                 SlotAction::Wait => {}
                 SlotAction::Start(run) => runs.push(run),
                 SlotAction::Release if is_owned => releases.push((index, slot.token())),
-                SlotAction::Release => (self.slots[index], self.is_outdated) = (None, true),
+                SlotAction::Release => {
+                    self.slots[index] = None;
+                    self.is_outdated = true;
+                }
             }
         }
-        self.retry_at.take_if(|at| *at <= now);
+
+        if self.retry_at.is_some_and(|at| at <= now) {
+            self.retry_at = None;
+        }
         let revision = self.mirror.revision;
         if self.write.is_none() && self.retry_at.is_none() && revision >= self.awaited_revision {
             let txn = self.release_txn(&releases).or_else(|| self.claim_txn(&claims));
-            self.write = txn.map(|txn| (txn, revision));
+            self.write = txn.map(|txn| ShardWrite { txn, derived_at: revision });
         }
         self.set_timer(now);
         self.plan = Some(ShardPlan { owners, is_assigned });
@@ -235,20 +280,22 @@ impl ShardWorker {
     }
 
     fn new_plan(&self) -> Result<ShardPlan> {
-        let owners: Vec<_> = (self.keys.read_owners(&self.mirror).iter())
-            .map(|owner| owner.map(|kv| (kv.lease(), kv.create_revision())))
-            .collect();
+        let ownership =
+            |kv: &KeyValue| Ownership { lease: kv.lease(), token: kv.create_revision() };
+        let keys = self.keys.read_owners(&self.mirror);
+        let owners: Vec<_> = keys.into_iter().map(|kv| kv.map(ownership)).collect();
         Ok(ShardPlan { is_assigned: self.own_assignment(&owners)?, owners })
     }
 
     /// Returns for each shard whether this worker should own it. Fails if it is not registered.
-    fn own_assignment(&self, owners: &[Option<(LeaseId, Revision)>]) -> Result<Vec<bool>> {
+    fn own_assignment(&self, owners: &[Option<Ownership>]) -> Result<Vec<bool>> {
         let Some(registration) = &self.registration else { return Ok(vec![false; owners.len()]) };
         let entry = registration.entry();
         if !self.mirror.get(&entry.key).is_some_and(|kv| entry.matches(kv)) {
             return Err(entry.lost_error());
         }
-        // A worker with another count is about to be refused.
+
+        // Ignore the workers with another count: they are about to fail and unregister.
         let suffix = format!("-{}", self.keys.count);
         let has_count = |kv: &&KeyValue| kv.key().ends_with(suffix.as_bytes());
         let registered = newest_by_name(self.mirror.below(&self.keys.workers).filter(has_count));
@@ -260,12 +307,15 @@ impl ShardWorker {
             return Ok(vec![false; owners.len()]);
         };
         let owners: Vec<_> =
-            owners.iter().map(|it| workers.get(&it.as_ref()?.0).copied()).collect();
+            owners.iter().map(|owner| workers.get(&owner.as_ref()?.lease).copied()).collect();
         Ok(assign(count, &owners).into_iter().map(|worker| worker == Some(*own)).collect())
     }
 
     fn release_txn(&self, releases: &[(usize, Revision)]) -> Option<Txn> {
-        let mut txn = (!releases.is_empty()).then(|| self.store.unfenced().txn())?;
+        if releases.is_empty() {
+            return None;
+        }
+        let mut txn = self.store.unfenced().txn();
         for (index, token) in releases.iter().take(self.batch_len()) {
             let key = self.keys.owner(*index);
             txn = txn
@@ -276,7 +326,10 @@ impl ShardWorker {
     }
 
     fn claim_txn(&self, claims: &[usize]) -> Option<Txn> {
-        let mut txn = (!claims.is_empty()).then(|| self.store.txn())?;
+        if claims.is_empty() {
+            return None;
+        }
+        let mut txn = self.store.txn();
         for key in claims.iter().take(self.batch_len()).map(|index| self.keys.owner(*index)) {
             txn = txn.when(Compare::absent(key.clone()));
             txn = txn.then(Op::put(key, self.name.clone()).lease(self.session_ref.lease()));
@@ -295,11 +348,12 @@ impl ShardWorker {
     fn set_timer(&mut self, now: Instant) {
         let due =
             self.slots.iter().flatten().filter_map(|slot| slot.due).chain(self.retry_at).min();
-        if due != self.timer.as_ref().map(|(due, _)| *due) {
+        if due != self.timer.as_ref().map(|timer| timer.due) {
             self.timer = due.map(|due| {
                 let span = due.since(now);
                 let store = self.store.clone();
-                (due, Call::new(&self.store, async move |_| wait_for_timer(&store, span).await))
+                let wait = async move |_| wait_for_timer(&store, span).await;
+                WorkerTimer { due, call: Call::new(&self.store, wait) }
             });
         }
     }

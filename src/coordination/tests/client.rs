@@ -16,10 +16,9 @@ use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchSource;
 use crate::mvcc::{KeyRange, LongRead};
-use crate::requests::LeaseReleases;
 use crate::requests::{
-    Backend, BackendInfo, Limits, LocalData, Lookup, Request, Response, Scheduler, Submission,
-    SubmitMode,
+    Backend, BackendInfo, LeaseReleases, Limits, LocalData, Lookup, Request, Response, Scheduler,
+    Submission, SubmitMode,
 };
 
 /// A client of a fake node. Lookups that wait get their responses only from the test.
@@ -34,7 +33,6 @@ struct FakeClientState {
     is_overloaded: bool,
     /// Whether reads wait too.
     holds_reads: bool,
-
     /// The timeout of each read so far.
     reads: Vec<Duration>,
     max_txn_ops: Option<usize>,
@@ -51,13 +49,13 @@ fn connect() -> (Arc<FakeClient>, Store, Store) {
 impl FakeClient {
     /// Returns the number of lookups that wait, and that their callers have not cancelled.
     fn waiting(&self) -> usize {
-        self.state.lock().waiting.iter().filter(|it| !it.response.is_closed()).count()
+        self.state.lock().waiting.iter().filter(|lookup| !lookup.response.is_closed()).count()
     }
 
     /// Responds to the oldest lookup that waits.
     fn respond(&self, response: Result<Response>) {
         let mut state = self.state.lock();
-        state.waiting.retain(|it| !it.response.is_closed());
+        state.waiting.retain(|lookup| !lookup.response.is_closed());
         let oldest = state.waiting.remove(0);
         drop(state);
         oldest.response.send(response);
@@ -112,7 +110,8 @@ impl Backend for FakeClient {
     }
 
     fn info(&self) -> BackendInfo {
-        // Without the leading 0, the id of the client would read as that of the member.
+        // Give the client the same id as the member. Only the leading 0 in the names of its entries
+        // then tells the two apart.
         BackendInfo { client: Some(MEMBER.get()), ..self.node.info() }
     }
 
@@ -202,7 +201,7 @@ fn the_response_of_the_member_wakes_all_tasks_that_wait_for_a_loss() {
         let session = open_session(&store);
         let leadership = store.election("e").campaign(&session, "").wait().unwrap();
         let mut waits =
-            [leadership.lost(), leadership.outranked()].map(|it| (WakeSignal::new(), it));
+            [leadership.lost(), leadership.outranked()].map(|notice| (WakeSignal::new(), notice));
         assert!(waits.iter_mut().all(|(signal, notice)| signal.poll(notice).is_none()));
         assert!(!leadership.is_lost());
         client.respond(response);
@@ -218,11 +217,11 @@ fn a_key_whose_loss_cannot_be_detected_is_deleted() {
     let (client, store, member) = connect();
     let session = open_session(&store);
     store.queue("q").enqueue("a").wait().unwrap();
-    let items = all_keys(&member);
+    let job_keys = all_keys(&member);
     client.state.lock().is_overloaded = true;
     assert!(store.lock("l").acquire(&session).wait().unwrap_err().is_overloaded());
     assert!(store.queue("q").try_claim(&session).wait().unwrap_err().is_overloaded());
-    assert_eq!(all_keys(&member), items, "the job is ready again, and has no error");
+    assert_eq!(all_keys(&member), job_keys, "the job is ready again, and has no error");
 }
 
 #[test]

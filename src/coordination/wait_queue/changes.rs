@@ -18,11 +18,14 @@ pub(in crate::coordination) struct WaitQueueChanged {
     own_key: FenceChanged,
     /// Only changes after this revision count.
     revision: Revision,
-    /// Each watcher with the predicate that selects the relevant events.
-    watchers: Vec<(Watcher, EventPredicate)>,
+    watchers: Vec<FilteredWatcher>,
 }
 
-type EventPredicate = Box<dyn Fn(&Event) -> bool + Send + Sync>;
+/// A watcher, with the predicate that selects its relevant events.
+struct FilteredWatcher {
+    watcher: Watcher,
+    is_relevant: Box<dyn Fn(&Event) -> bool + Send + Sync>,
+}
 
 impl WaitQueueChanged {
     /// Waits until the key of `entry` changes after `revision`.
@@ -46,7 +49,7 @@ impl WaitQueueChanged {
         is_relevant: impl Fn(&Event) -> bool + Send + Sync + 'static,
     ) -> Result<Self> {
         let watcher = watch.from_revision(self.revision.next()).start()?;
-        self.watchers.push((watcher, Box::new(is_relevant)));
+        self.watchers.push(FilteredWatcher { watcher, is_relevant: Box::new(is_relevant) });
         Ok(self)
     }
 }
@@ -59,7 +62,7 @@ impl Future for WaitQueueChanged {
         if let ready @ Poll::Ready(_) = Pin::new(own_key).poll(context) {
             return ready;
         }
-        for (watcher, is_relevant) in watchers {
+        for FilteredWatcher { watcher, is_relevant } in watchers {
             let event = watcher.poll_event(context, &**is_relevant);
             if event.is_ready() {
                 return event;

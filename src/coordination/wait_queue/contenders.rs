@@ -102,7 +102,7 @@ impl ContenderQuery {
         Self { store: store.clone(), name: name.clone(), sharing }
     }
 
-    /// Creates a call that reads them linearizably.
+    /// Creates a call that reads the holders and the waiters linearizably.
     pub(in crate::coordination) fn call(self) -> Call<Contenders> {
         Call::new(&self.store.clone(), async move |context| {
             self.read(ReadMode::Linearizable(&context), &context).await
@@ -119,13 +119,17 @@ impl ContenderQuery {
             Sharing::Permits(_) => vec![self.name.directory()?],
             Sharing::ReadWrite => vec![self.name.key("read/")?, self.name.key("write/")?],
         };
-        let queries: Vec<_> = directories.iter().map(|it| (it, Selection::All)).collect();
+        let queries: Vec<_> =
+            directories.iter().map(|directory| (directory, Selection::All)).collect();
         let view =
             WaitQueueReader { store: &self.store, own_key: None, mode }.read(&queries).await?;
         let mut entries = view.entries.concat();
-        // Otherwise a writer could be listed without a reader that has entered before it.
+        // The directories may have been read at different revisions. Keep only the entries that
+        // existed at the first, so that no writer is listed without a reader that has entered
+        // before it.
         entries.retain(|kv| kv.create_revision() <= view.revision);
         entries.sort_by_key(KeyValue::create_revision);
+
         let holders = self.sharing.holders(&entries);
         let mut holders_first: Vec<Contender> = entries.iter().map(Contender::new).collect();
         let members = holders_first.iter().filter_map(|contender| contender.member).collect();
@@ -139,6 +143,7 @@ impl ContenderQuery {
         Ok(Contenders { holders: holders_first, waiters })
     }
 
+    /// Returns the text about the holders for the timeout error of a caller with `lease`.
     fn describe(&self, lease: LeaseId) -> String {
         let name = self.name.escape_ascii();
         let query = self.clone();
@@ -152,6 +157,7 @@ impl ContenderQuery {
                 "this member knows no holder of \"{name}\": check that it has a leader"
             );
         }
+
         let named = holders.iter().take(MAX_NAMED_HOLDERS).map(Contender::to_string);
         let mut text = format!("\"{name}\" is held by {}", named.collect::<Vec<_>>().join(", "));
         if holders.len() > MAX_NAMED_HOLDERS {
@@ -167,8 +173,8 @@ impl ContenderQuery {
 
 impl Contender {
     pub(super) fn new(kv: &KeyValue) -> Self {
-        // The name of an entry is its lease, optionally followed by "-" and its member. The id of a
-        // client is there instead if it begins with 0.
+        // The name of an entry is its lease, optionally followed by "-" and the id of its member.
+        // An id that begins with "0" belongs to a client instead.
         let name = kv.key().rsplit(|byte| *byte == b'/').next().expect("a split has a part");
         let member = std::str::from_utf8(name).ok().and_then(|name| name.split('-').nth(1));
         let member = member.filter(|id| !id.starts_with('0')).and_then(|id| id.parse().ok());

@@ -56,14 +56,14 @@ impl WaitQueue {
         options: &EnterOptions,
         context: &CallContext,
     ) -> Result<LockGuard> {
-        let mut taken = 0;
-        while taken < MAX_NAME_ATTEMPTS {
+        let mut names_taken = 0;
+        while names_taken < MAX_NAME_ATTEMPTS {
             match self.create_entry(session_ref, options, context).await {
                 Ok(Some(guard)) => return Ok(guard),
                 Ok(None) if options.require_absent.is_some() => {
                     return Err(Error::new(ErrorKind::Conflict, "the wait queue is closed"));
                 }
-                Ok(None) => taken += 1,
+                Ok(None) => names_taken += 1,
                 Err(error) if error.is_timeout() && options.can_repeat() => {}
                 Err(error) => return Err(map_missing_lease(error)),
             }
@@ -90,6 +90,8 @@ impl WaitQueue {
         let seen_revision = self.store.info().revision;
         let name = format!("{lease}-{}{}", self.store.unique_name(), options.suffix);
         let key = Bytes::from([&self.directory[..], name.as_bytes()].concat());
+
+        // If the write fails or the call is dropped, delete any key that the write has created.
         let store = self.store.clone();
         let created = key.clone();
         let txn = self.build_txn(&key, lease, options);
@@ -106,11 +108,14 @@ impl WaitQueue {
             }
             _ => {}
         });
+
         let done = tracked?.run(context).await?;
         if !done.succeeded() {
             return Ok(None);
         }
-        options.replaces.iter().for_each(|entry| entry.mark_deleted());
+        if let Some(replaced) = &options.replaces {
+            replaced.mark_deleted();
+        }
         LockGuard::created(&self.store, session_ref.clone(), key, done.header.revision).map(Some)
     }
 

@@ -15,8 +15,8 @@ use crate::error::Result;
 
 /// A key in a wait queue, with what this process knows about it.
 ///
-/// The claim on an item of a work [`Queue`](crate::queue::Queue) is held and lost like a lock, so
-/// its key uses this type too. The item itself is not an entry.
+/// The ownership of a [`Shard`](crate::shards::Shard) is held and lost like a lock, so its key uses
+/// this type too, although it is in no wait queue.
 #[derive(Debug)]
 pub(in crate::coordination) struct WaitQueueEntry {
     fence: Arc<Fence>,
@@ -38,9 +38,11 @@ impl WaitQueueEntry {
     }
 
     pub(in crate::coordination) fn from_fence(fence: Fence) -> Self {
-        let deletion_requested = AtomicBool::new(false);
-        let released_by_work = AtomicBool::new(false);
-        Self { fence: Arc::new(fence), deletion_requested, released_by_work }
+        Self {
+            fence: Arc::new(fence),
+            deletion_requested: AtomicBool::new(false),
+            released_by_work: AtomicBool::new(false),
+        }
     }
 
     /// Reads wait queues as this entry sees them. Fails if the entry is lost.
@@ -49,9 +51,8 @@ impl WaitQueueEntry {
         queries: &[EntryQuery<'_>],
         mode: ReadMode<'_>,
     ) -> Result<WaitQueueView> {
-        let store = &self.store;
-        let own_key = Some(&self.key);
-        let view = WaitQueueReader { store, own_key, mode }.read(queries).await?;
+        let reader = WaitQueueReader { store: &self.store, own_key: Some(&self.key), mode };
+        let view = reader.read(queries).await?;
         // Other entries ignore a key without its lease, so the holder must not rely on such a key.
         if !view.own.as_ref().is_some_and(|kv| self.matches(kv)) {
             self.mark_removed();
@@ -87,10 +88,13 @@ impl WaitQueueEntry {
     fn start_leaving(&self) -> Option<KeyDeletion> {
         // Mark the entry as lost first: once the key is deleted, the next client can take its turn.
         self.mark_removed();
-        let is_first = !self.deletion_requested.swap(true, Ordering::SeqCst);
+        let was_requested = self.deletion_requested.swap(true, Ordering::SeqCst);
+        if was_requested {
+            return None;
+        }
         let lease = self.session_ref.lease();
         let age = KeyAge::CreatedAt(self.token());
-        is_first.then(|| KeyDeletion::new(&self.store, self.key.clone(), lease, age))
+        Some(KeyDeletion::new(&self.store, self.key.clone(), lease, age))
     }
 }
 
@@ -104,8 +108,9 @@ impl Deref for WaitQueueEntry {
 
 /// Deletes the key of an entry. Returns whether the key still existed.
 ///
-/// `guard` is the guard of the entry, unless its holder keeps it to repeat the request after an
-/// error. If the request fails or is dropped, the key is deleted in the background.
+/// `guard` is the guard of the entry, which this drops. It is `None` if the holder keeps the guard,
+/// as a leader that resigns does. If the request fails or is dropped, the key is deleted in the
+/// background.
 pub(in crate::coordination) async fn leave(
     entry: Arc<WaitQueueEntry>,
     guard: Option<LockGuard>,

@@ -4,11 +4,13 @@
 //! process keeps nothing after the call has returned: the holder leaves by deleting the key.
 //!
 //! Several calls can share an entry, for example if a client repeats a call that it has cancelled.
-//! A call that gives up must not delete the key after another one has returned it. Therefore:
+//! A call that gives up must not delete the key after another call has returned it. Therefore:
 //!
-//! - Each call writes the key when it enters, and deletes it only if this is still the last write.
-//! - When the key is first, a call checks whether another call has written it since. If so, it
-//!   writes the key again before it returns. Later calls do not wait, so they delete nothing.
+//! - Each call writes the key when it enters. A call that gives up deletes the key only if its own
+//!   write is still the last one.
+//! - When the entry is first in the queue, a call checks whether another call has written the key
+//!   since. If so, it writes the key again before it returns, so that the other call cannot delete
+//!   the key. Calls that enter after that do not wait, so they delete nothing.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -29,7 +31,8 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The number of the oldest keys in which a dropped call looks for an entry before its own.
+/// The number of the oldest keys of the queue that a call reads if its key exists already. An older
+/// entry among them shows that the key still waits, so that a dropped call may delete it.
 const MAX_OLDEST_KEYS: usize = 1024;
 
 /// The key with which a lease holds a lock or leads an election.
@@ -68,7 +71,8 @@ struct LeasedEntry {
     create_revision: Revision,
     /// The revision of the write with which this call has entered.
     entered_at: Revision,
-    /// Whether a caller may have received the key, or the key is gone.
+    /// Whether dropping this leaves the key alone, because a caller may have received the key as
+    /// its lock, or because the key is gone.
     is_settled: bool,
 }
 
@@ -101,25 +105,29 @@ impl LeasedEntry {
         }
         let key = Bytes::from([&queue.directory[..], lease.to_string().as_bytes()].concat());
         queue.store.check_pending_deletions()?;
+
         let create = Op::put(key.clone(), value.clone().unwrap_or_default()).lease(lease);
-        // An existing key without the lease is not changed. With the lease, it would overtake all
-        // entries that are newer than its create revision.
+        // Change an existing key only if it has the lease. Attaching the lease to any other key
+        // would turn that key into an entry, which would overtake all entries with later create
+        // revisions.
         let update = Op::txn().when(Compare::lease(key.clone()).equals(lease));
         let oldest = Selection::First.to_range(&queue.directory, MAX_OLDEST_KEYS).keys_only();
         let txn = queue.store.txn().when(Compare::absent(key.clone())).then(create);
         let txn = txn.or_else((update.then(put(&key, lease, value)), Op::get(key.clone()), oldest));
-        let left = queue.clone();
-        let abandoned = key.clone();
+
+        let cleanup_queue = queue.clone();
+        let cleanup_key = key.clone();
         let tracked = TrackedTxn::new(txn, move |result| {
             let Ok(done) = result else { return };
             // A key that this write has not created may belong to a holder, unless it still waits.
-            let waits = |(own, oldest)| waits(&left.directory, own, oldest);
+            let waits = |(own, oldest)| waits(&cleanup_queue.directory, own, oldest);
             if !done.succeeded() && !existing_key(done).is_some_and(waits) {
                 return;
             }
             let age = KeyAge::WrittenAt(done.header.revision);
-            KeyDeletion::new(&left.store, abandoned, lease, age).run_in_background();
+            KeyDeletion::new(&cleanup_queue.store, cleanup_key, lease, age).run_in_background();
         });
+
         let done = tracked?.run(context).await?;
         let entered_at = done.header.revision;
         let (create_revision, is_settled) = if done.succeeded() {
@@ -138,9 +146,8 @@ impl LeasedEntry {
         let key = self.key.clone();
         let create_revision = self.create_revision;
         loop {
-            let own_key = Some(&key);
-            let mode = ReadMode::Waiting;
-            let reader = WaitQueueReader { store: &store, own_key, mode };
+            let reader =
+                WaitQueueReader { store: &store, own_key: Some(&key), mode: ReadMode::Waiting };
             let mut view =
                 reader.read(&[(&directory, Selection::Predecessor(create_revision))]).await?;
             let Some(own) = view.own.take().filter(|kv| self.matches(kv)) else {
@@ -156,6 +163,7 @@ impl LeasedEntry {
                 let header = Header::new(&store, revision);
                 return Ok(LeasedKey { header, key, create_revision });
             };
+
             self.is_settled = false;
             let watch = |range: KeyRange| store.watch(range).from_revision(revision.next()).start();
             let mut own = watch(KeyRange::key(key.clone()))?;
@@ -172,7 +180,10 @@ impl LeasedEntry {
 
     /// Writes the key, so that no other call can delete it. Fails if it is deleted already.
     async fn write_again(&self, context: &CallContext) -> Result<()> {
-        let txn = (self.queue.store.txn())
+        let txn = self
+            .queue
+            .store
+            .txn()
             .when(Compare::create_revision(self.key.clone()).equals(self.create_revision))
             .when(Compare::lease(self.key.clone()).equals(self.lease))
             .then(put(&self.key, self.lease, None));
@@ -181,7 +192,7 @@ impl LeasedEntry {
     }
 
     fn matches(&self, kv: &KeyValue) -> bool {
-        (kv.create_revision(), kv.lease()) == (self.create_revision, self.lease)
+        kv.create_revision() == self.create_revision && kv.lease() == self.lease
     }
 }
 

@@ -48,7 +48,10 @@ impl fmt::Display for ContenderKind {
     }
 }
 
-/// Visits entries by name and token, each with its name, its kind and whether it is a holder.
+/// Calls `visit` for each entry, in the order of names and then of tokens.
+///
+/// The arguments are the name of the wait queue, the kind, whether the entry is a holder, and the
+/// contender.
 pub(crate) fn list_contenders(
     entries: Vec<KeyValue>,
     visit: &mut dyn FnMut(&Bytes, ContenderKind, bool, Contender),
@@ -56,11 +59,13 @@ pub(crate) fn list_contenders(
     let mut queues: BTreeMap<(Bytes, Bytes), Vec<KeyValue>> = BTreeMap::new();
     for kv in entries {
         let Some((name, _)) = classify(&kv) else { continue };
-        // Different kinds can have the same name, and so can different scopes with their prefixes.
+        // Group by directory too, because the name is not unique: wait queues of different kinds
+        // can share it, and so can those of different scopes, whose prefixes are part of the name.
         let rest = ReservedKey::parse(kv.key()).map_or(kv.key().len(), |key| key.rest.len());
         let directory = Bytes::copy_from_slice(&kv.key()[..kv.key().len() - rest]);
         queues.entry((name, directory)).or_default().push(kv);
     }
+
     for ((name, _), mut entries) in queues {
         entries.sort_by_key(KeyValue::create_revision);
         let kinds: Vec<_> = entries.iter().filter_map(classify).map(|(_, kind)| kind).collect();

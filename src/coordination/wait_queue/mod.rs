@@ -1,6 +1,7 @@
 //! Wait queues, on which locks, elections, semaphores and double barriers are built.
 //!
-//! A wait queue orders clients. The work queue in `queue/` is a different thing: it orders items.
+//! A wait queue orders callers that wait for their turn. The job queue in `queue/` is unrelated:
+//! the state machine orders its jobs.
 //!
 //! A wait queue is a directory: all keys with a common prefix that ends with "/". Each entry of the
 //! queue is one key that is attached to the lease of a session. The order is that of the create
@@ -22,10 +23,11 @@
 //!
 //! These rules apply to the entries of sessions. `leased.rs` describes all other entries.
 //!
-//! - Two entries never have the same key: its name contains the lease, the member or the client,
-//!   and a number that these use only once. So a late deletion cannot delete the key of another
-//!   entry. The name of an entry of etcd's clients ends after the lease. Only create revisions
-//!   decide the order, so these clients can wait in a queue that has etcd's layout (`name.rs`).
+//! - Two entries never have the same key: its name contains the lease, the id of the member or the
+//!   client, and a number that this member or client uses only once. So a late deletion cannot
+//!   delete the key of another entry. The name of an entry of etcd's clients ends after the lease.
+//!   Only create revisions decide the order, so these clients can wait in a queue that has etcd's
+//!   layout (`name.rs`).
 //! - Entries do not wait for other keys in the directory ([`is_wait_queue_entry`]). If a client
 //!   overwrites the key of an entry without setting its lease, the entry leaves the queue, and its
 //!   holder detects that.
@@ -88,7 +90,9 @@ impl WaitQueue {
         KeyRange::prefix(self.directory.clone())
     }
 
-    /// Returns the oldest entry. To learn when it may change, watch for events after the revision.
+    /// Returns the revision of the read, and the oldest entry.
+    ///
+    /// To learn when the oldest entry may change, watch for events after that revision.
     pub(super) async fn first(&self, mode: ReadMode<'_>) -> Result<(Revision, Option<KeyValue>)> {
         let reader = WaitQueueReader { store: &self.store, own_key: None, mode };
         let view = reader.read(&[(&self.directory, Selection::First)]).await?;
@@ -109,6 +113,6 @@ pub(super) fn entry_suffix(kv: &KeyValue) -> Option<&str> {
 
 /// Returns whether a key is an entry of any wait queue. Always false for a deleted key.
 pub(crate) fn is_entry_of_any_wait_queue(kv: &KeyValue) -> bool {
-    let name = kv.key().iter().rev().take_while(|byte| **byte != b'/').count();
-    is_wait_queue_entry(&kv.key()[..kv.key().len() - name], kv)
+    let name_len = kv.key().iter().rev().take_while(|byte| **byte != b'/').count();
+    is_wait_queue_entry(&kv.key()[..kv.key().len() - name_len], kv)
 }

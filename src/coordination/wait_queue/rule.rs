@@ -27,7 +27,8 @@ pub(in crate::coordination) struct LockRule {
 pub(in crate::coordination) enum Blockers {
     /// The newest older entry in these directories.
     Predecessor(Vec<Bytes>),
-    /// This number of entries directly before it, unless there are fewer.
+    /// The number of permits. An entry waits for this many entries directly before it, and for none
+    /// if there are fewer.
     Permits(usize),
 }
 
@@ -59,8 +60,9 @@ impl LockRule {
                 match rule.wait_turn(guard.entry()).await {
                     Ok(()) => Ok(guard),
                     Err(error) => {
-                        // Leave first, so that the next caller does not find this entry.
-                        drop(guard.leave(&context).await);
+                        // Leave before returning, so that the next caller does not find this entry.
+                        // If that fails, the node deletes the entry in the background.
+                        let _ = guard.leave(&context).await;
                         Err(error)
                     }
                 }
@@ -94,9 +96,13 @@ impl LockRule {
     ) -> Result<Option<LockGuard>> {
         let mode = ReadMode::Linearizable(context);
         let reader = WaitQueueReader { store: &self.queue.store, own_key: None, mode };
-        if !self.find_blockers(&reader.read(&self.queries(END_OF_QUEUE)).await?)?.is_empty() {
+        let is_free =
+            self.find_blockers(&reader.read(&self.queries(END_OF_QUEUE)).await?)?.is_empty();
+        if !is_free {
             return Ok(None);
         }
+
+        // Check again after entering, because another caller may have entered meanwhile.
         let guard = self.queue.enter(session_ref, &self.options, context).await?;
         let queries = self.queries(guard.token());
         let view = guard.entry().inspect(&queries, ReadMode::Serializable(context)).await;
@@ -105,8 +111,9 @@ impl LockRule {
             return Ok(Some(guard));
         }
         // If this fails, the node deletes the entry in the background.
-        drop(guard.leave(context).await);
-        found.map(|_| None)
+        let _ = guard.leave(context).await;
+        found?;
+        Ok(None)
     }
 
     /// Waits for the turn of an entry. Fails if its key is gone.
@@ -131,9 +138,10 @@ impl LockRule {
     /// Returns what an entry with this create revision reads to find its blockers.
     fn queries(&self, position: Revision) -> Vec<EntryQuery<'_>> {
         match &self.blockers {
-            Blockers::Predecessor(directories) => {
-                directories.iter().map(|it| (it, Selection::Predecessor(position))).collect()
-            }
+            Blockers::Predecessor(directories) => directories
+                .iter()
+                .map(|directory| (directory, Selection::Predecessor(position)))
+                .collect(),
             Blockers::Permits(_) => vec![(&self.queue.directory, Selection::Older(position))],
         }
     }
@@ -142,12 +150,10 @@ impl LockRule {
     fn find_blockers(&self, view: &WaitQueueView) -> Result<Vec<KeyRange>> {
         let older = view.entries.iter().flatten();
         let Blockers::Permits(permits) = self.blockers else {
-            return Ok(older
-                .max_by_key(|kv| kv.create_revision())
-                .map(key_range)
-                .into_iter()
-                .collect());
+            let predecessor = older.max_by_key(|kv| kv.create_revision());
+            return Ok(predecessor.map(key_range).into_iter().collect());
         };
+
         let has_other_count = |kv: &&KeyValue| !kv.key().ends_with(self.options.suffix.as_bytes());
         if let Some(other) = older.clone().find(has_other_count) {
             let count = entry_suffix(other).unwrap_or("an unknown number of");

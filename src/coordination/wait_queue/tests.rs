@@ -1,4 +1,4 @@
-//! Wait queues of a fake node. The holders of the simulator test them in a cluster.
+//! Tests of wait queues on a fake node. The simulator also tests them in a cluster.
 
 mod holders;
 mod loss;

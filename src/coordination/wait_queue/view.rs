@@ -36,7 +36,9 @@ pub(in crate::coordination) enum Selection {
     First,
     /// The newest entry before a revision.
     Predecessor(Revision),
+    /// All entries before a revision.
     Older(Revision),
+    /// All entries after a revision.
     Newer(Revision),
     /// The older entries that existed at a revision. The read fails if that is compacted.
     OlderAt(Revision),
@@ -59,8 +61,8 @@ pub(in crate::coordination) struct WaitQueueView {
     pub(in crate::coordination) revision: Revision,
     /// The result of each query, without the keys that are not entries.
     pub(in crate::coordination) entries: Vec<Vec<KeyValue>>,
-    /// The key of the caller. It is not read before the queries, so if it still has its generation,
-    /// it existed when they ran.
+    /// The caller's own key. It is read last, so if it still has its create revision, it also
+    /// existed when the queries ran.
     pub(super) own: Option<KeyValue>,
 }
 
@@ -81,10 +83,14 @@ impl WaitQueueReader<'_> {
     pub(super) async fn read(&self, queries: &[EntryQuery<'_>]) -> Result<WaitQueueView> {
         let mut page_keys = 1;
         'read: loop {
-            let ranges = queries.iter().map(|(directory, it)| it.to_range(directory, page_keys));
+            let ranges = queries
+                .iter()
+                .map(|(directory, selection)| selection.to_range(directory, page_keys));
             let own = self.own_key.map(|key| Op::range(key.clone()).keys_only());
             let (revision, mut pages) = self.read_ranges(ranges.chain(own).collect()).await?;
-            let own = self.own_key.and_then(|_| pages.pop()?.kvs.pop());
+            let own_page = if self.own_key.is_some() { pages.pop() } else { None };
+            let own = own_page.and_then(|mut page| page.kvs.pop());
+
             let mut entries = Vec::with_capacity(queries.len());
             for ((directory, selection), mut page) in queries.iter().zip(pages) {
                 check_key_count(directory, page.count)?;
@@ -130,7 +136,7 @@ impl WaitQueueReader<'_> {
 }
 
 impl Selection {
-    /// Returns the read of the selection. It looks for a single entry among `page_keys` keys.
+    /// Returns the range read for this selection. `First` and `Predecessor` read `page_keys` keys.
     pub(super) fn to_range(self, directory: &Bytes, page_keys: usize) -> Op {
         let all = Op::range(KeyRange::prefix(directory.clone()));
         let all = all.sort_by(SortBy::CreateRevision).limit(MAX_KEYS);

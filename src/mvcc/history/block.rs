@@ -16,19 +16,20 @@ const MAX_SLOTS_PER_RECORD: usize = 4;
 /// A search first tries this many slots around its estimate.
 const NEAR_SLOTS: usize = 32;
 
-/// See the module documentation.
+/// Consecutive records of the history. See the module documentation.
 #[derive(Clone, Default)]
 pub(in crate::mvcc) struct HistoryBlock {
     /// The main revision to which `positions` are relative.
     base: u64,
-    /// For each slot, ascending: the distance from `base` and the sub-revision, in 32 bits each.
+    /// The position of each slot, in ascending order. The high 32 bits are the distance of the main
+    /// revision from `base`, and the low 32 bits are the sub-revision.
     positions: Vec<u64>,
     /// The last item of `positions`, from which a search estimates where to begin.
     last: u64,
-    /// A removed record leaves a hole, so that the others do not move.
+    /// The records. A removed record leaves a hole (`None`), so that the others do not move.
     slots: Vec<Option<Record>>,
     totals: BlockTotals,
-    /// The bytes in shared pages of the records that were removed since the block was last packed.
+    /// The unused bytes that removed records have left in shared pages since the last repacking.
     pub(super) gaps: usize,
     /// Whether the block waits to be repacked.
     pub(super) is_queued: bool,
@@ -38,7 +39,7 @@ pub(in crate::mvcc) struct HistoryBlock {
 #[derive(Clone, Copy, Default)]
 pub(super) struct BlockTotals {
     pub(super) records: usize,
-    /// See the methods of [`Record`] with these names.
+    /// This and the next two fields sum up the methods of [`Record`] with the same names.
     pub(super) size: u64,
     pub(super) large_value_bytes: u64,
     pub(super) page_bytes: usize,
@@ -95,13 +96,14 @@ impl HistoryBlock {
         (Revision::new(self.base + (packed >> 32)), sub)
     }
 
-    /// Returns `None` if the position is before `base`, or too far after it.
+    /// Returns a position as `positions` stores it, or `None` if it is before `base` or too far
+    /// after it.
     fn pack(&self, (main, sub): Position) -> Option<u64> {
         let distance = u32::try_from(main.get().checked_sub(self.base)?).ok()?;
         Some(u64::from(distance) << 32 | u64::from(sub))
     }
 
-    /// Returns whether a later position is near enough for this block.
+    /// Returns whether a later position is near enough to `base` to be stored in this block.
     pub(super) fn reaches(&self, position: Position) -> bool {
         self.slots.is_empty() || self.pack(position).is_some()
     }
@@ -116,7 +118,7 @@ impl HistoryBlock {
         usize::try_from(slot).expect("the estimate is less than the number of slots")
     }
 
-    /// Loads what the removal of the record at a position probably reads (`prefetch.rs`).
+    /// Loads the estimated slot of a position into the processor's cache (`prefetch.rs`).
     pub(super) fn prefetch(&self, position: Position) {
         let slot = self.estimate_slot(self.pack(position).unwrap_or(0));
         black_box((self.positions.get(slot).copied(), self.slots.get(slot).map(Option::is_some)));
@@ -196,7 +198,10 @@ impl HistoryBlock {
     pub(super) fn remove(&mut self, position: Position, record: &Record) {
         let slot = self.slot_from(position);
         let removed = self.slots.get_mut(slot).and_then(Option::take);
-        assert!(removed.is_some_and(|it| it.ptr_eq(record)), "the tree and the history agree");
+        assert!(
+            removed.is_some_and(|removed| removed.ptr_eq(record)),
+            "the tree and the history agree"
+        );
         self.totals.subtract(record);
         self.gaps += record.page_bytes();
         if self.totals.records * MAX_SLOTS_PER_RECORD <= self.slots.len() {
@@ -209,7 +214,9 @@ impl HistoryBlock {
         let len = self.slot_from(first);
         self.positions.truncate(len);
         self.last = self.positions.last().copied().unwrap_or(0);
-        self.slots.drain(len..).flatten().for_each(|record| self.totals.subtract(&record));
+        for record in self.slots.drain(len..).flatten() {
+            self.totals.subtract(&record);
+        }
     }
 
     pub(super) fn close_holes(&mut self) {
@@ -221,7 +228,9 @@ impl HistoryBlock {
         self.slots.shrink_to_fit();
     }
 
-    /// Replaces the record in a slot by a copy, which can have the other form. Returns the old one.
+    /// Replaces the record in a slot by a copy, and returns the old record.
+    ///
+    /// The copy of a whole record can be a stub, and the reverse.
     pub(super) fn replace(&mut self, slot: usize, new: Record) -> Record {
         let record = self.slots[slot].as_mut().expect("the slot is not a hole");
         self.totals.page_bytes = self.totals.page_bytes + new.page_bytes() - record.page_bytes();

@@ -16,7 +16,9 @@ fn record(main: u64) -> Record {
 #[test]
 fn a_block_is_repacked_in_small_steps() {
     let mut history = MvccHistory::default();
-    (2..2 + BLOCK_RECORDS as u64).map(record).for_each(|record| history.push(record));
+    for main in 2..2 + BLOCK_RECORDS as u64 {
+        history.push(record(main));
+    }
     let before: Vec<Record> = history.iter_from(Position::default()).cloned().collect();
     let block_id = before[0].position();
     let mut moved = Vec::new();
@@ -28,7 +30,7 @@ fn a_block_is_repacked_in_small_steps() {
         moved.extend(step.moved);
         next = step.next;
     }
-    let once = moved.iter().zip(&before).all(|((moved, _), old)| moved.ptr_eq(old));
+    let once = moved.iter().zip(&before).all(|(moved, old)| moved.original.ptr_eq(old));
     assert!(once && moved.len() == before.len(), "each record exactly once");
     for (old, new) in before.iter().zip(history.iter_from(Position::default())) {
         assert_eq!(old.as_bytes(), new.as_bytes());
@@ -41,7 +43,9 @@ fn a_block_is_repacked_in_small_steps() {
 fn a_part_of_a_pinned_history_pins_only_its_own_blocks() {
     let mut history = MvccHistory::default();
     let len = BLOCK_RECORDS as u64;
-    (0..5 * len).map(|main| record(main + 2)).for_each(|record| history.push(record));
+    for main in 2..2 + 5 * len {
+        history.push(record(main));
+    }
     let range = (Revision::new(len + 9), 0)..(Revision::new(3 * len + 2), 0);
     let _part = history.pin(Revision::new(5 * len + 1)).part(&range);
     let is_pinned = history.blocks.values().map(|block| Arc::strong_count(block) > 1);
@@ -59,8 +63,8 @@ fn a_block_finds_each_position_however_the_revisions_are_spread() {
         mains.iter().for_each(|main| block.push((Revision::new(*main), 0), record(*main)));
         for main in mains.iter().flat_map(|main| [main - 1, *main, main + 1]) {
             let slot = |sub| block.slot_from((Revision::new(main), sub));
-            assert_eq!(slot(0), mains.partition_point(|it| *it < main));
-            assert_eq!(slot(1), mains.partition_point(|it| *it <= main));
+            assert_eq!(slot(0), mains.partition_point(|other| *other < main));
+            assert_eq!(slot(1), mains.partition_point(|other| *other <= main));
         }
     }
 }
@@ -73,24 +77,25 @@ fn holes_and_distant_revisions_change_no_result() {
     let mut records = Vec::from_iter(mains.map(record));
     records.iter().for_each(|record| history.push(record.clone()));
     for modulus in [7, 2, 3, 5, 1] {
-        for removed in records.extract_if(.., |it| it.main().get().is_multiple_of(modulus)) {
+        for removed in records.extract_if(.., |record| record.main().get().is_multiple_of(modulus))
+        {
             if let Some(block) = history.remove(&removed).sparse_block {
                 history.merge_with_neighbor(block);
             }
         }
         for last in [1, 1_500, 1 << 39, (1 << 40) + 1_400].map(Revision::new) {
-            let expected = || records.iter().filter(|it| it.main() <= last);
+            let expected = || records.iter().filter(|record| record.main() <= last);
             let pinned = history.pin(last);
             let from = (Revision::new(700), 0);
             assert!(pinned.positions().eq(expected().map(Record::position)));
-            let later = || expected().filter(|it| it.position() >= from);
+            let later = || expected().filter(|record| record.position() >= from);
             let part = pinned.part(&(from..END));
             assert!(
                 part.iter_in(from..END).map(Record::position).eq(later().map(Record::position))
             );
             assert_eq!(
                 pinned.size_in(&(from..END)),
-                later().map(|it| it.size() as u64).sum::<u64>()
+                later().map(|record| record.size() as u64).sum::<u64>()
             );
             let chunk = history.chunk(from, last, 1);
             assert!(

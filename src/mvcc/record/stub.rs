@@ -1,4 +1,4 @@
-//! The two forms of a record, and what is equal for both.
+//! Conversions between whole records and stubs, and the properties that both forms share.
 
 use append_only_bytes::BytesSlice;
 use twox_hash::XxHash3_64;
@@ -27,7 +27,7 @@ impl Record {
         Some((Revision::new(tag.main()), u32::try_from(sub).ok()?))
     }
 
-    /// Returns the length of the value, wherever it is.
+    /// Returns the length of the value, whether it is in memory or on disk.
     pub fn value_len(&self) -> usize {
         match self.as_bytes().last_chunk::<STUB_TAIL_BYTES>() {
             Some(&[a, b, c, d, ..]) if self.is_stub() => u32::from_le_bytes([a, b, c, d]) as usize,
@@ -40,9 +40,10 @@ impl Record {
         if self.is_stub() { self.head().len() + self.value_len() } else { self.as_bytes().len() }
     }
 
-    /// Returns the length of the value if it is too large to stay in memory for sure, or else 0.
+    /// Returns the length of the value if it exceeds [`MAX_PINNED_VALUE_BYTES`], or else 0.
     pub fn large_value_bytes(&self) -> usize {
-        Some(self.value_len()).filter(|len| *len > MAX_PINNED_VALUE_BYTES).unwrap_or(0)
+        let len = self.value_len();
+        if len > MAX_PINNED_VALUE_BYTES { len } else { 0 }
     }
 
     /// Returns the memory that an eviction of this record frees.
@@ -59,7 +60,8 @@ impl Record {
     pub fn put_as_stub(&self, out: &mut Vec<u8>) {
         if self.evictable_bytes() == 0 {
             put_len(out, self.as_bytes().len());
-            return out.extend_from_slice(self.as_bytes());
+            out.extend_from_slice(self.as_bytes());
+            return;
         }
         let head = self.head();
         put_len(out, head.len() + STUB_TAIL_BYTES);
@@ -75,13 +77,15 @@ impl Record {
         Self(BytesSlice::from_bytes(&item[size_of::<u32>()..]))
     }
 
-    /// Returns the record in `bytes`, if this is a stub and they are its whole form.
+    /// Decodes `bytes` as the whole form of this stub.
+    ///
+    /// Returns `None` if this record is not a stub, or if `bytes` do not match it.
     pub fn with_value(&self, bytes: &[u8]) -> Option<Self> {
-        let own = self.head();
-        let (head, value) = bytes.split_at_checked(own.len())?;
+        let own_head = self.head();
+        let (head, value) = bytes.split_at_checked(own_head.len())?;
         let is_whole_form = self.is_stub()
-            && head[0] == own[0] & !STUB_FLAG
-            && head[1..] == own[1..]
+            && head[0] == own_head[0] & !STUB_FLAG
+            && head[1..] == own_head[1..]
             && value.len() == self.value_len()
             && tail_of(value) == self.stub_tail();
         is_whole_form.then(|| Self(BytesSlice::from_bytes(bytes)))

@@ -70,7 +70,8 @@ proptest! {
         key in prop::collection::vec(any::<u8>(), 1..300),
         value in prop::collection::vec(any::<u8>(), 0..9),
     ) {
-        let (main, create) = (Revision::new(main), Revision::new(main - age % (main - 1)));
+        let create = Revision::new(main - age % (main - 1));
+        let main = Revision::new(main);
         let position = (main, sub);
         let lease = LeaseId::new(lease);
         let fields =

@@ -24,7 +24,7 @@ proptest! {
         let mut sorter = KeySorter::default();
         expected.iter().cloned().for_each(|record| sorter.push(record));
         expected.sort_by(|a, b| a.key().cmp(b.key()));
-        let sorted = sorter.into_sorted().map(|it| it.main());
+        let sorted = sorter.into_sorted().map(|record| record.main());
         prop_assert!(sorted.eq(expected.iter().map(Record::main)));
     }
 }

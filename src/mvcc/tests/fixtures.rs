@@ -1,4 +1,4 @@
-//! Compares the encodings of this module and of all higher ones with stored bytes.
+//! Helpers that compare encodings with stored fixtures, for this module and the modules above it.
 
 use bytes::{Bytes, BytesMut};
 

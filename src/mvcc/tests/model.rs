@@ -99,10 +99,9 @@ impl MvccRead {
         let mut bound = || Revision::new(current.get() * u64::from(next_option(3)) / 3);
         let mod_revision = RevisionBounds { min: bound(), max: bound() };
         let create_revision = RevisionBounds { min: bound(), max: bound() };
-        let limit = self.limit;
         Query {
             at: Some(at),
-            limit,
+            limit: self.limit,
             sort,
             order,
             mod_revision,
@@ -231,6 +230,7 @@ pub struct MvccHarness {
     mvcc: Mvcc,
     reader: MvccReader,
     model: MvccModel,
+    /// Pinned histories, each with the records that it must contain.
     pins: Vec<(PinnedHistory, Vec<Record>)>,
     /// Long reads, each with the keys that it must return.
     reads: VecDeque<(RevisionPin, Vec<KeyValue>)>,
@@ -239,10 +239,13 @@ pub struct MvccHarness {
 impl MvccHarness {
     pub fn new() -> Self {
         let mvcc = Mvcc::new();
-        let model = MvccModel::default();
-        let pins = Vec::new();
-        let reads = VecDeque::new();
-        Self { reader: mvcc.reader(), mvcc, model, pins, reads }
+        Self {
+            reader: mvcc.reader(),
+            mvcc,
+            model: MvccModel::default(),
+            pins: Vec::new(),
+            reads: VecDeque::new(),
+        }
     }
 
     pub fn apply(&mut self, op: &MvccOp) {
@@ -271,14 +274,16 @@ impl MvccHarness {
             }
             MvccOp::Compact(tenths) => {
                 let at = self.readable(tenths);
-                let again = self.mvcc.compacted().is_some_and(|compacted| compacted.get() == at);
-                assert_eq!(self.mvcc.compact(Revision::new(at)).is_err(), again, "CMP-1");
+                let is_repeated =
+                    self.mvcc.compacted().is_some_and(|compacted| compacted.get() == at);
+                assert_eq!(self.mvcc.compact(Revision::new(at)).is_err(), is_repeated, "CMP-1");
                 self.model.compact(at);
             }
             MvccOp::PinHistory => self.pins.push((self.mvcc.pin_history(), self.model.history())),
             MvccOp::Restore => {
                 let pinned = self.mvcc.pin_history();
-                let stored: Vec<_> = pinned.records().map(|r| r.as_bytes().to_vec()).collect();
+                let stored: Vec<_> =
+                    pinned.records().map(|record| record.as_bytes().to_vec()).collect();
                 let mut pages = RecordPages::default();
                 let records =
                     stored.iter().map(|bytes| Ok(Record::from_bytes(&mut pages, bytes).unwrap()));
@@ -291,13 +296,17 @@ impl MvccHarness {
                 let compacted = self.mvcc.compacted().unwrap_or_default();
                 self.reads.retain(|(pin, _)| pin.revision() >= compacted);
             }
-            MvccOp::CollectGarbage(work) => drop(self.mvcc.collect_garbage(gc_limits(work + 1))),
+            MvccOp::CollectGarbage(work) => {
+                self.mvcc.collect_garbage(gc_limits(work + 1));
+            }
             MvccOp::BeginRead(tenths) => {
                 let at = self.readable(tenths);
                 let pin = self.reader.pin(Some(Revision::new(at))).unwrap();
                 self.reads.push_back((pin, self.model.range(&KeyRange::all(), at)));
             }
-            MvccOp::EndRead => drop(self.reads.pop_front()),
+            MvccOp::EndRead => {
+                self.reads.pop_front();
+            }
         }
         self.mvcc.publish();
     }
@@ -361,6 +370,7 @@ impl MvccHarness {
         for (pinned, history) in &self.pins {
             assert_same(pinned.records(), history);
         }
+
         self.reads.clear();
         let hash = self.mvcc.pin_history().hash(None).unwrap();
         while self.mvcc.collect_garbage(gc_limits(50)) {}
@@ -371,6 +381,7 @@ impl MvccHarness {
         let stats = self.mvcc.stats();
         let bytes: usize = history.iter().map(Record::size).sum();
         assert_eq!((stats.versions, stats.bytes), (history.len(), bytes));
+
         self.mvcc.index.verify();
         let live = self.model.range(&KeyRange::all(), u64::MAX).len();
         assert_eq!(stats.keys, live);

@@ -272,12 +272,9 @@ fn run_op(
             let at = words.last().and_then(|word| word.strip_prefix("at="));
             let words = words.get(..words.len() - usize::from(at.is_some())).unwrap_or_default();
             let at = at.map(str::parse).transpose()?.map(Revision::new);
-            out.push_str(&format_page(
-                &write
-                    .view()
-                    .query(&Query { at, ..Query::new(key_range(words)?) })
-                    .map_err(Error::from)?,
-            ));
+            let query = Query { at, ..Query::new(key_range(words)?) };
+            let page = write.view().query(&query).map_err(Error::from)?;
+            out.push_str(&format_page(&page));
         }
         _ => return Err(format!("unknown operation {op:?}").into()),
     }

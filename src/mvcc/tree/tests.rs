@@ -11,6 +11,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::base::ids::{LeaseId, Revision};
+use crate::mvcc::history::MovedRecord;
 use crate::mvcc::index::{KeyIndex, WalkRange};
 use crate::mvcc::record::{Record, RecordFields, RecordPages};
 use crate::mvcc::tests::StopOnDrop;
@@ -32,11 +33,12 @@ fn key(number: u32) -> Vec<u8> {
     [text.as_bytes(), tail].concat()
 }
 
-fn record(number: u32, main: u64, value: Option<u64>) -> Record {
+/// Returns a put with the create revision `create`, or a tombstone if that is `None`.
+fn record(number: u32, main: u64, create: Option<u64>) -> Record {
     let key = key(number);
     let position = (Revision::new(main), number);
     let pages = &mut RecordPages::default();
-    let Some(create) = value else { return Record::tombstone(pages, &key, position) };
+    let Some(create) = create else { return Record::tombstone(pages, &key, position) };
     let create = Revision::new(create);
     let lease = LeaseId::new(0);
     Record::build(
@@ -65,7 +67,9 @@ impl Visitor for WalkCounter {
     }
 
     fn visit_node(&mut self, count: &LiveCount) -> bool {
-        count.live_at(self.at).map(|live| self.live += live).is_some()
+        let Some(live) = count.live_at(self.at) else { return false };
+        self.live += live;
+        true
     }
 }
 
@@ -118,13 +122,17 @@ impl TreeHarness {
     }
 
     fn apply(&mut self, op: &TreeOp) {
-        let (put, numbers) = match *op {
-            TreeOp::Put(from, count, step) => (true, (from, count, step)),
-            TreeOp::Delete(from, count, step) => (false, (from, count, step)),
-            TreeOp::Compact(tenths) => return self.compact(tenths),
+        let (from, count, step) = match *op {
+            TreeOp::Put(from, count, step) | TreeOp::Delete(from, count, step) => {
+                (from, count, step)
+            }
+            TreeOp::Compact(tenths) => {
+                self.compact(tenths);
+                return;
+            }
         };
+        let is_put = matches!(op, TreeOp::Put(..));
         self.main += 1;
-        let (from, count, step) = numbers;
         for number in (0..count).map(|nth| (from + nth * step) % KEYS) {
             let versions = self.versions.entry(number).or_default();
             // A revision changes each key at most once.
@@ -132,8 +140,8 @@ impl TreeHarness {
                 continue;
             }
             let create = versions.last().and_then(|(_, create)| *create);
-            if put || create.is_some() {
-                let create = put.then(|| create.unwrap_or(self.main));
+            if is_put || create.is_some() {
+                let create = is_put.then(|| create.unwrap_or(self.main));
                 versions.push((self.main, create));
                 self.index.insert(&record(number, self.main, create));
             }
@@ -339,13 +347,13 @@ fn every_concurrent_count_is_of_one_revision() {
     // The number of live keys at each revision, in the whole store and in `part`.
     let mut wanted = vec![(0_u64, 0_u64); 2];
     for main in 2..=LAST {
-        let (mut all, mut some) = wanted[wanted.len() - 1];
-        let (born, died) = changed_keys(main);
+        let (mut all, mut in_part) = wanted[wanted.len() - 1];
+        let (created, deleted) = changed_keys(main);
         let within = |number: &u32| part.contains(&key(*number));
         all += 1;
-        some += born.iter().filter(|number| within(number)).count() as u64;
-        some -= died.iter().filter(|number| within(number)).count() as u64;
-        wanted.push((all, some));
+        in_part += created.iter().filter(|number| within(number)).count() as u64;
+        in_part -= deleted.iter().filter(|number| within(number)).count() as u64;
+        wanted.push((all, in_part));
     }
     let mut mvcc = Mvcc::new();
     let stop = AtomicBool::new(false);
@@ -378,10 +386,14 @@ fn every_concurrent_count_is_of_one_revision() {
         let _stop = StopOnDrop(&stop);
         start.wait();
         for main in 2..=LAST {
-            let (born, died) = changed_keys(main);
+            let (created, deleted) = changed_keys(main);
             let mut write = mvcc.begin();
-            born.iter().for_each(|number| drop(write.put(&key(*number), b"", LeaseId::new(0))));
-            died.iter().for_each(|number| drop(write.delete(&KeyRange::key(key(*number)))));
+            for number in created {
+                write.put(&key(number), b"", LeaseId::new(0));
+            }
+            for number in deleted {
+                write.delete(&KeyRange::key(key(number)));
+            }
             if main % 3 > 0 {
                 mvcc.publish();
             }
@@ -407,7 +419,7 @@ fn a_copy_replaces_its_record() {
     let old: Vec<_> = pinned.records().cloned().collect();
     let mut pages = RecordPages::default();
     for old in &old {
-        mvcc.index.relocate(&[(old.clone(), pages.copy(old))]);
+        mvcc.index.relocate(&[MovedRecord { original: old.clone(), copy: pages.copy(old) }]);
     }
     mvcc.index.verify();
     for record in &old {

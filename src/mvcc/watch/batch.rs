@@ -1,4 +1,4 @@
-//! How the events that a watcher has read form its batches.
+//! Divides the events that a watcher has read into batches.
 
 use std::num::NonZeroUsize;
 
@@ -26,18 +26,18 @@ pub(super) fn take_batch(
             // Leave the revision that does not fit for the next batch. If it is the first one
             // in the buffer, split it.
             let begin = buffer.partition_point(|event| event.revision() < cut);
-            (len, upto, fragment) = match begin {
-                0 => (fitting, previous_revision(cut), true),
-                begin => (begin, previous_revision(cut), false),
-            };
+            fragment = begin == 0;
+            len = if fragment { fitting } else { begin };
+            upto = previous_revision(cut);
         }
     }
     if len == 0 {
         return None;
     }
+
     // A batch that is only a part of the buffer must not keep the larger allocation.
-    let all = len == buffer.len();
-    let events = if all { std::mem::take(buffer) } else { buffer.drain(..len).collect() };
+    let takes_all = len == buffer.len();
+    let events = if takes_all { std::mem::take(buffer) } else { buffer.drain(..len).collect() };
     Some(CursorOutput::Events { events, upto, fragment })
 }
 

@@ -32,8 +32,10 @@ pub struct WatchSpec {
     /// A revision with more bytes than this is delivered in fragments.
     pub fragment_bytes: Option<NonZeroUsize>,
     pub needs_leader: bool,
-    /// Whether a batch has all events that were read, even if it ends within a revision. A member
-    /// then keeps no events for the watcher of a client, which forms the batches itself.
+    /// Whether each batch contains all events that were read, even if they end within a revision.
+    ///
+    /// A member sets this for the watcher of a client. The client forms the batches itself, so the
+    /// member need not buffer any events.
     pub sends_pages: bool,
 }
 
@@ -100,7 +102,8 @@ pub struct WatchCursor {
     /// completely, or those after a fragment.
     buffer: Vec<Event>,
     state: CursorState,
-    /// Whether the next page waits for its values. The watcher is notified when it has them.
+    /// Whether the values of the next page are being read from disk. The watcher is notified when
+    /// they have arrived.
     is_loading: bool,
 }
 
@@ -136,6 +139,7 @@ impl WatchHub {
             state.next_position = (created_revision.next(), 0);
             self.matched.store(created_revision.get(), Ordering::Release);
         }
+
         let from = spec.from.unwrap_or_else(|| created_revision.next());
         let interval = spec
             .progress_interval
@@ -144,6 +148,7 @@ impl WatchHub {
         let mut slot = WatcherSlot::new(state.next_id(), notifier, from, spec, interval);
         slot.epoch = self.epoch();
         let slot = Arc::new(slot);
+
         let group = state
             .matcher
             .entry(&spec.range, || SharedWatchGroup::new(WatchGroup::new(&spec.range)));
@@ -157,9 +162,9 @@ impl WatchHub {
             let now = Instant::from_nanos(self.now.load(Ordering::Relaxed));
             state.progress_schedule.add(now, &slot, millis(interval));
         }
-
         drop(state);
-        // From here on GC keeps what the watcher needs. Some of it may be compacted already.
+
+        // From here on, GC keeps what the watcher needs. Its start may be compacted already.
         let starts_compacted = self.reader.compacted().is_some_and(|compacted| from < compacted);
         WatchCursor {
             watch_hub: Arc::clone(self),
@@ -170,7 +175,6 @@ impl WatchHub {
             include_prev: spec.include_prev,
             sends_pages: spec.sends_pages,
             is_progress_requested: false,
-
             created_revision,
             position: (from, 0),
             buffer: Vec::new(),
@@ -226,8 +230,11 @@ impl EventCursor for WatchCursor {
             return WatchProgress::Behind;
         }
         let is_read = self.buffer.is_empty() && self.may_idle();
-        let outcome = (is_read && self.end_reason().is_none())
-            .then(|| self.group.try_idle(&self.slot, self.position.0, matched));
+        let outcome = if is_read && self.end_reason().is_none() {
+            Some(self.group.try_idle(&self.slot, self.position.0, matched))
+        } else {
+            None
+        };
         let Some(IdleOutcome::Idle(from)) = outcome else {
             self.notify();
             return WatchProgress::Behind;
@@ -283,6 +290,7 @@ impl WatchCursor {
             {
                 return output;
             }
+
             if has_read {
                 return CursorOutput::Yield;
             }
@@ -344,8 +352,8 @@ impl WatchCursor {
         match self.group.try_idle(&self.slot, self.position.0, self.watch_hub.matched()) {
             IdleOutcome::Unread(from) => {
                 if waker.is_none() {
-                    // If this call has activated an idle watcher, the group no longer notifies it.
-                    // Therefore wake the waiting task here.
+                    // A task may wait for this watcher with the waker of an earlier poll. If this
+                    // call has activated the watcher, the group no longer wakes that task.
                     self.slot.notify_and_wake();
                 }
                 self.advance_to(from);
@@ -368,6 +376,7 @@ impl WatchCursor {
         if self.slot.is_cancelled() {
             return Some(CursorOutput::Cancelled);
         }
+        // The state has diverged or healed since the watcher was created, or was wrong by then.
         if self.slot.epoch != self.watch_hub.epoch() || !self.slot.epoch.is_multiple_of(2) {
             return Some(CursorOutput::Failed(Error::diverged().into()));
         }
@@ -413,7 +422,6 @@ impl WatchCursor {
             let ReadStep { max_records, max_bytes } =
                 self.watch_hub.read_step.get().copied().unwrap_or_default();
             let range = self.group.range();
-
             let changes =
                 ChangesQuery { range: &range, from, filter, include_prev, max_records, max_bytes };
             let ChangesPage { events, next } =
@@ -444,14 +452,20 @@ impl WatchCursor {
 
     /// Removes the watcher from its group, unless it has left already.
     fn leave(&mut self) {
-        if std::mem::replace(&mut self.state, CursorState::Left) == CursorState::Left {
+        if self.state == CursorState::Left {
             return;
         }
-        let page = self.is_loading.then(|| self.watch_hub.loading.lock().remove(&self.slot.id));
-        drop(page);
+        self.state = CursorState::Left;
+        if self.is_loading {
+            let page = self.watch_hub.loading.lock().remove(&self.slot.id);
+            // The page contains a pending request, which is dropped after the lock is released.
+            drop(page);
+        }
+
         let mut state = self.watch_hub.state.lock();
-        // In a later epoch, the range belongs to another group.
-        if self.group.leave(&self.slot) == 0 && self.slot.epoch == self.watch_hub.epoch() {
+        let remaining = self.group.leave(&self.slot);
+        // A new epoch discards all groups, so the matcher may have another group for this range.
+        if remaining == 0 && self.slot.epoch == self.watch_hub.epoch() {
             state.matcher.remove(&self.group.range());
         }
         if self.slot.progress_millis > 0 {

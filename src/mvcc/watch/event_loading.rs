@@ -20,9 +20,10 @@ type LoadingValues = Pin<Box<dyn Future<Output = Result<Vec<KeyValue>>> + Send>>
 
 /// The pages that wait for their values, by the ID of their watcher.
 ///
-/// They are not part of the watchers, because few of these ever have one.
+/// A page is not a field of its watcher, because few watchers ever wait for values.
 pub(super) type LoadingPages = BTreeMap<u64, LoadingPage>;
 
+/// Events that were read from the position `from`, and the pending request for their values.
 pub(super) struct LoadingPage {
     from: Position,
     page: ChangesPage,
@@ -50,7 +51,7 @@ impl WatchHub {
         is_loading: bool,
         consumer: Option<&Waker>,
     ) -> Result<ChangesPage, NoPage> {
-        let loading = is_loading.then(|| self.loading.lock().remove(&slot.id)).flatten();
+        let loading = if is_loading { self.loading.lock().remove(&slot.id) } else { None };
         let mut loading = match loading.filter(|loading| loading.from == query.from) {
             Some(loading) => loading,
             None => {
@@ -60,7 +61,10 @@ impl WatchHub {
                 LoadingPage { from: query.from, page, values: load(missing) }
             }
         };
-        consumer.into_iter().for_each(|waker| slot.set_waker(waker));
+
+        if let Some(consumer) = consumer {
+            slot.set_waker(consumer);
+        }
         let waker = Waker::from(Arc::clone(slot));
         match loading.values.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(Ok(whole)) => {
@@ -76,6 +80,7 @@ impl WatchHub {
         }
     }
 
+    /// Fills in the values of `events` that are in the page cache, and returns the other stubs.
     fn fill_cached(&self, events: &mut Vec<Event>) -> Result<Option<MissingValues>, NoPage> {
         if !self.reader.may_have_stubs() {
             return Ok(None);

@@ -87,9 +87,9 @@ pub struct WatcherSlot {
     /// The watcher is in its [`NotifierQueue`] and has not been polled since it was added.
     is_queued: AtomicBool,
     pub(super) needs_leader: bool,
-    /// Only the cursor uses this, but it would make the cursor need a larger block of memory.
+    /// Only the `WatchCursor` uses this. It is stored here because the cursor would otherwise need
+    /// a larger block of the allocator.
     pub(super) fragment_bytes: Option<NonZeroUsize>,
-
     /// The interval between progress notifications, in milliseconds. 0: there are none.
     pub(super) progress_millis: u32,
     /// The epoch of the hub when the watcher was created.
@@ -260,7 +260,9 @@ impl NotifierQueue {
                 previous = state.waker.replace(waker.clone());
             }
         }
-        drop((state, previous));
+        // Release the lock first, because the old waker's `Drop` code may take locks.
+        drop(state);
+        drop(previous);
         next
     }
 
@@ -278,7 +280,9 @@ impl NotifierQueue {
         let mut state = self.state.lock();
         let is_empty = state.ids.is_empty();
         let previous = state.waker.replace(waker);
-        drop((state, previous));
+        // Release the lock first, because the old waker's `Drop` code may take locks.
+        drop(state);
+        drop(previous);
         is_empty
     }
 
@@ -352,10 +356,14 @@ impl WatchGroup {
         state.activate(slot);
         let last = state.watchers.as_slice().len() - 1;
         state.swap(slot.index(), last);
-        let gone = (state.watchers.replace_cached_read(None), state.watchers.pop());
-        let left = state.watchers.as_slice().len();
-        drop((state, gone));
-        left
+        let cached_read = state.watchers.replace_cached_read(None);
+        let removed = state.watchers.pop();
+        let remaining = state.watchers.as_slice().len();
+        // Release the lock before anything is freed.
+        drop(state);
+        drop(cached_read);
+        drop(removed);
+        remaining
     }
 
     /// Records a change in the range at `revision`.
@@ -438,7 +446,9 @@ impl WatchGroup {
     pub(super) fn cache_read(&self, read: CachedRead) {
         let mut state = self.state.lock();
         let previous = state.watchers.replace_cached_read(Some(Arc::new(read)));
-        drop((state, previous));
+        // Release the lock before the old events are freed.
+        drop(state);
+        drop(previous);
     }
 
     /// Makes a watcher idle, unless there is more to read.
@@ -474,12 +484,15 @@ impl WatchGroup {
             state.idle_count += 1;
             slot.set_idle(true);
         }
+
         // No change from `cursor` to `matched` concerns the watcher.
         let cursor = cursor.max(slot.cursor()).max(matched.next());
         slot.set_cursor(cursor);
         let all_idle = state.idle_count() == state.watchers.as_slice().len();
         let read = if all_idle { state.watchers.replace_cached_read(None) } else { None };
-        drop((state, read));
+        // Release the lock before the cached events are freed.
+        drop(state);
+        drop(read);
         IdleOutcome::Idle(cursor)
     }
 
@@ -490,13 +503,14 @@ impl WatchGroup {
         if state.watchers.cached_read().is_some_and(|read| read.from.0 < min_protected) {
             state.watchers.replace_cached_read(None);
         }
+
         let (idle, active) = state.watchers.as_slice().split_at(state.idle_count());
         // While the group is queued, a change can activate any of its idle watchers, which then
         // reads on from its cursor. Therefore include the idle watchers, even those that have read
         // everything.
         let to_notify = state
             .notify_from()
-            .map(|to_notify| idle.iter().map(move |slot| slot.cursor().max(to_notify)));
+            .map(|notify_from| idle.iter().map(move |slot| slot.cursor().max(notify_from)));
         let active = active.iter().map(|slot| slot.cursor());
         active
             .chain(to_notify.into_iter().flatten())

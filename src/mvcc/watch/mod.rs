@@ -1,8 +1,8 @@
 //! Watchers, which deliver every change in a key range exactly once and in order.
 //!
 //! A watcher is only a cursor: it has delivered exactly the events of its range that are before its
-//! cursor, in whole revisions. The store keeps all changes, ordered by revision and by
-//! key (`mvcc`). The watcher reads on from its cursor when its consumer requests the next batch, on
+//! cursor, in whole revisions. The store (the parent module) keeps all changes, ordered by revision
+//! and by key. The watcher reads on from its cursor when its consumer requests the next batch, on
 //! the consumer's thread. So no writer waits for a slow consumer.
 //! `docs/internals/life-of-an-event.md` follows an event through this module.
 //!
@@ -110,12 +110,13 @@ pub struct WatchHub {
     has_leader: AtomicBool,
     /// Whether there has been no leader for too long.
     is_leaderless: AtomicBool,
-    /// How often the state has diverged or healed, so it is odd while the state is wrong. It
-    /// changes under the lock. Each change ends all watchers.
+    /// The number of times that the member's state has diverged or healed. It is odd while the
+    /// state is wrong, and changes under the lock of `state`. Each change ends all watchers.
     epoch: AtomicU64,
     /// The limits of a read step, if not the default ones. Set at most once, before the first
     /// watcher.
     read_step: OnceLock<ReadStep>,
+    /// Asks the node for values that are on disk. Set before the first watcher of a handle.
     loader: OnceLock<ValueLoader>,
     loading: Mutex<LoadingPages>,
 }
@@ -142,7 +143,7 @@ struct WatchHubState {
     /// The position of the next record to match.
     next_position: Position,
     /// The groups with idle watchers to notify, each once.
-    notify_queue: VecDeque<(SharedWatchGroup, NotifyRound)>,
+    notify_queue: VecDeque<QueuedGroup>,
     progress_schedule: ProgressSchedule,
     /// The queues of watch sets, by ID. A shutdown wakes their consumers even if a set is empty.
     consumer_queues: BTreeMap<u64, Arc<NotifierQueue>>,
@@ -152,6 +153,18 @@ struct WatchHubState {
     ended: Vec<Waker>,
     /// The ID of the newest watcher or queue.
     last_id: u64,
+}
+
+/// A group with idle watchers to notify, and the progress of notifying them.
+struct QueuedGroup {
+    group: SharedWatchGroup,
+    round: NotifyRound,
+}
+
+impl QueuedGroup {
+    fn new(group: &SharedWatchGroup) -> Self {
+        Self { group: SharedWatchGroup::clone(group), round: NotifyRound::default() }
+    }
 }
 
 impl WatchHub {
@@ -190,6 +203,7 @@ impl WatchHub {
         if self.watcher_count.load(Ordering::SeqCst) == 0 {
             return false;
         }
+
         let NotifyBudget { mut records, mut watchers } = budget;
         let mut wakers = Vec::new();
         loop {
@@ -198,26 +212,24 @@ impl WatchHub {
             let Some(mut state) = state else { return true };
             wakers.append(&mut state.ended);
             if may_block {
-                watchers =
-                    watchers.saturating_sub(state.notify_progress(now, watchers, &mut wakers));
+                let notified = state.notify_progress(now, watchers, &mut wakers);
+                watchers = watchers.saturating_sub(notified);
                 self.notify_leaderless(&mut state, &mut wakers);
             }
             let examined = self.match_records(&mut state, records.min(MATCH_STEP));
             records = records.saturating_sub(examined);
-            let group = if watchers > 0 { state.notify_queue.pop_front() } else { None };
+            let queued = if watchers > 0 { state.notify_queue.pop_front() } else { None };
             drop(state);
-            let done = records > 0 && examined == 0 && watchers > 0 && group.is_none();
-            if let Some((group, round)) = group {
-                watchers = watchers.saturating_sub(self.notify_group(
-                    &group,
-                    round,
-                    watchers,
-                    &mut wakers,
-                ));
+
+            // Work may remain unless both steps had some budget and found nothing to do.
+            let is_done = records > 0 && examined == 0 && watchers > 0 && queued.is_none();
+            if let Some(QueuedGroup { group, round }) = queued {
+                let notified = self.notify_group(&group, round, watchers, &mut wakers);
+                watchers = watchers.saturating_sub(notified);
             }
             wake_all(&mut wakers);
-            if done || records == 0 || watchers == 0 {
-                return !done;
+            if is_done || records == 0 || watchers == 0 {
+                return !is_done;
             }
         }
     }
@@ -279,13 +291,16 @@ impl WatchHub {
     /// to events and revisions that the right state may not have.
     pub fn set_diverged(&self, is_diverged: bool) {
         let mut state = self.state.lock();
-        if self.check_not_diverged().is_err() == is_diverged {
+        let was_diverged = self.check_not_diverged().is_err();
+        if was_diverged == is_diverged {
             return;
         }
+
         self.epoch.fetch_add(1, Ordering::SeqCst);
         let mut wakers = std::mem::take(&mut state.ended);
         state.notify_where(|_| true, &mut wakers);
         state.ended = wakers;
+
         state.matcher = Matcher::default();
         state.notify_queue.clear();
         let published = self.reader.revision();
@@ -293,12 +308,12 @@ impl WatchHub {
         self.matched.store(published.get(), Ordering::Release);
     }
 
-    /// Fails while the state differs from that of a majority. Readers call this too.
+    /// Fails while the state differs from that of a majority. Reads check this as well as watchers.
     pub fn check_not_diverged(&self) -> crate::Result<()> {
         if self.epoch().is_multiple_of(2) { Ok(()) } else { Err(Error::diverged()) }
     }
 
-    /// Returns the low bits of the epoch, which fit into the padding of a slot.
+    /// Returns the low bits of the epoch, which fit into the padding of a [`WatcherSlot`].
     fn epoch(&self) -> u16 {
         (self.epoch.load(Ordering::SeqCst) & 0xffff) as u16
     }
@@ -327,7 +342,12 @@ impl WatchHub {
     pub fn catch_up(&self) -> Revision {
         let published = self.reader.revision();
         let budget = NotifyBudget { records: MATCH_STEP, watchers: MATCH_STEP };
-        while self.matched() < published && self.advance(Instant::default(), budget, true) {}
+        while self.matched() < published {
+            let has_more = self.advance(Instant::default(), budget, true);
+            if !has_more {
+                break;
+            }
+        }
         published
     }
 
@@ -340,21 +360,22 @@ impl WatchHub {
             examined += 1;
             matcher.for_each_match(record.key(), &mut |group: &SharedWatchGroup| {
                 if group.record_change(record.main()) {
-                    notify_queue
-                        .push_back((SharedWatchGroup::clone(group), NotifyRound::default()));
+                    notify_queue.push_back(QueuedGroup::new(group));
                 }
             });
         });
-        *next_position = replayed.unwrap_or_else(|published| {
-            // Some records are no longer available, so every watcher must check its range.
-            for group in matcher.values() {
-                if group.record_changes(from.0, published) {
-                    notify_queue
-                        .push_back((SharedWatchGroup::clone(group), NotifyRound::default()));
+        *next_position = match replayed {
+            Ok(next) => next,
+            Err(published) => {
+                // Some records are no longer available, so every watcher must check its range.
+                for group in matcher.values() {
+                    if group.record_changes(from.0, published) {
+                        notify_queue.push_back(QueuedGroup::new(group));
+                    }
                 }
+                (published.next(), 0)
             }
-            (published.next(), 0)
-        });
+        };
         let matched = next_position.0.get() - 1;
         self.matched.store(matched, Ordering::Release);
         examined
@@ -371,16 +392,18 @@ impl WatchHub {
         let mut taken = Vec::new();
         if group.take_idle(&mut round, max.min(NOTIFY_STEP), &mut taken) {
             // Queue the group at the end: a range with many watchers must not delay the others.
-            self.state.lock().notify_queue.push_back((SharedWatchGroup::clone(group), round));
+            let queued = QueuedGroup { group: SharedWatchGroup::clone(group), round };
+            self.state.lock().notify_queue.push_back(queued);
         }
         wakers.extend(taken.iter().filter_map(|slot| slot.notify()));
         taken.len()
     }
 
+    /// Notifies the watchers that require a leader, once for each time that it is lost.
     fn notify_leaderless(&self, state: &mut WatchHubState, wakers: &mut Vec<Waker>) {
         let leaderless = self.is_leaderless.load(Ordering::SeqCst);
-        if std::mem::replace(&mut state.leaderless_notified, leaderless) != leaderless && leaderless
-        {
+        let was_notified = std::mem::replace(&mut state.leaderless_notified, leaderless);
+        if leaderless && !was_notified {
             state.notify_where(|slot| slot.needs_leader, wakers);
         }
     }
@@ -398,7 +421,8 @@ impl WatchSource for Arc<WatchHub> {
 
     fn set_loader(&self, create: &dyn Fn() -> ValueLoader) {
         if self.loader.get().is_none() {
-            drop(self.loader.set(create()));
+            // Another thread may have set an equivalent loader meanwhile.
+            let _ = self.loader.set(create());
         }
     }
 

@@ -1,6 +1,7 @@
 //! The watcher of a client: it receives pages of events from a member, and forms the batches.
 //!
-//! Its position is all that another member needs to continue, so resuming is no special case.
+//! Another member needs only the position of the watcher to continue it. Resuming on a new link
+//! therefore works like starting a watcher.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -18,20 +19,21 @@ use crate::mvcc::{Event, Position};
 
 /// The state of one watcher of a client.
 ///
-/// A method that returns a waker has notified the watcher. The caller calls it without a lock.
+/// A method that returns a waker has notified the watcher. The caller must release its locks
+/// and then call the waker.
 pub struct RemoteWatcher {
     spec: WatchSpec,
     slot: Arc<WatcherSlot>,
     /// Every event before this position was delivered or is in `buffer`.
     position: Position,
     buffer: Vec<Event>,
-    /// The watcher returns this after its buffered batches.
+    /// Why the watcher has ended. It reports this after it has delivered its buffered batches.
     end: Option<RemoteEnd>,
-    /// A progress notification follows when this revision is reached.
+    /// The watcher delivers a progress notification once it has reached this revision.
     progress_goal: Option<Revision>,
-    /// The set of the watcher is notified when this revision is reached.
+    /// The watch set of the watcher is notified once the watcher has reached this revision.
     set_goal: Option<Revision>,
-    /// When the interval of the progress notifications ends.
+    /// When the next periodic progress notification is due.
     next_progress: Instant,
 }
 
@@ -48,7 +50,8 @@ impl RemoteWatcher {
     pub fn new(now: Instant, spec: &WatchSpec, notifier: Notifier, current: Revision) -> Self {
         let from = spec.from.unwrap_or_else(|| current.next());
         let mut spec = spec.clone();
-        spec.progress_interval = spec.progress_interval.map(|it| it.max(MIN_PROGRESS_INTERVAL));
+        spec.progress_interval =
+            spec.progress_interval.map(|interval| interval.max(MIN_PROGRESS_INTERVAL));
         Self {
             slot: Arc::new(WatcherSlot::new(0, notifier, from, &spec, 0)),
             position: (from, 0),
@@ -87,7 +90,7 @@ impl RemoteWatcher {
         !self.has_ended() && !self.has_batch()
     }
 
-    /// Returns whether the watcher waits for the member to report how far it is.
+    /// Returns whether the watcher has a goal, and needs a progress report from the member for it.
     pub fn wants_progress(&self) -> bool {
         self.progress_goal.max(self.set_goal).is_some_and(|goal| self.position.0 <= goal)
     }
@@ -99,7 +102,7 @@ impl RemoteWatcher {
         self.next_revision() < self.position.0 || self.spec.fragment_bytes.is_some_and(is_cut)
     }
 
-    /// Skips the events before `revision`. Returns whether the member must start there anew.
+    /// Skips the events before `revision`. Returns whether the member must restart at `revision`.
     pub fn skip_to(&mut self, revision: Revision) -> bool {
         self.buffer.retain(|event| event.revision() >= revision);
         let has_moved = self.position.0 < revision;
@@ -117,7 +120,8 @@ impl RemoteWatcher {
 
     /// Adds the events up to the position `next`.
     ///
-    /// A member that resumes the watcher repeats the beginning of a revision, which is skipped.
+    /// A member that resumes the watcher starts at the beginning of a revision, so this skips the
+    /// events that the watcher has received before.
     pub fn on_page(&mut self, events: Vec<Event>, next: Position) -> Option<Waker> {
         let is_new = |event: &Event| event.position() >= self.position;
         self.buffer.extend(events.into_iter().filter(is_new));
@@ -127,9 +131,10 @@ impl RemoteWatcher {
 
     /// Records that the member has no further events up to `revision`.
     pub fn on_idle(&mut self, now: Instant, revision: Revision) -> Option<Waker> {
-        let previous = self.position;
-        self.position = previous.max((revision.next(), 0));
-        if let Some(interval) = self.spec.progress_interval.filter(|_| self.next_progress <= now) {
+        self.position = self.position.max((revision.next(), 0));
+        if let Some(interval) = self.spec.progress_interval
+            && self.next_progress <= now
+        {
             self.next_progress = now.after(interval);
             if !self.slot.take_delivered() {
                 self.progress_goal.get_or_insert(revision);
@@ -137,7 +142,7 @@ impl RemoteWatcher {
         }
         let is_awaited = self.progress_goal.is_some() || self.set_goal.is_some();
         self.set_goal.take_if(|goal| *goal <= revision);
-        (is_awaited || self.has_batch()).then(|| self.slot.notify()).flatten()
+        if is_awaited || self.has_batch() { self.slot.notify() } else { None }
     }
 
     pub fn end(&mut self, end: RemoteEnd) -> Option<Waker> {
@@ -151,12 +156,12 @@ impl RemoteWatcher {
 
     /// Notifies the watcher if it has something to return.
     pub fn requeue(&self) -> Option<Waker> {
-        (self.has_batch() || self.has_ended()).then(|| self.slot.notify()).flatten()
+        if self.has_batch() || self.has_ended() { self.slot.notify() } else { None }
     }
 
     /// Returns whether the watcher has delivered everything up to `revision`.
     ///
-    /// If it has not, it is notified when it has more to deliver, or has reached the revision.
+    /// A watcher that is behind is notified when it has more to deliver, or reaches the revision.
     pub fn progress(&mut self, revision: Revision) -> WatchProgress {
         if self.spec.from > Some(revision) {
             return WatchProgress::NotStarted;
@@ -168,10 +173,12 @@ impl RemoteWatcher {
         WatchProgress::Behind
     }
 
-    /// Prepares a [`poll`](Self::poll). This runs code of the waker, so it needs no lock.
+    /// Prepares a [`poll`](Self::poll). This clones and drops wakers, so call it without a lock.
     pub fn register(canceller: &WatchCanceller, waker: Option<&Waker>) {
         canceller.slot.clear_queued();
-        waker.into_iter().for_each(|waker| canceller.slot.set_waker(waker));
+        if let Some(waker) = waker {
+            canceller.slot.set_waker(waker);
+        }
     }
 
     pub fn poll(&mut self) -> CursorOutput {
@@ -189,6 +196,7 @@ impl RemoteWatcher {
             Some(RemoteEnd::Failed(error)) => return CursorOutput::Failed(error),
             None => {}
         }
+
         let upto = previous_revision(self.position.0);
         let is_complete = self.position.1 == 0 && self.spec.from <= Some(upto);
         match self.progress_goal.take_if(|goal| is_complete && *goal <= upto) {

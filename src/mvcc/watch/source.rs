@@ -8,11 +8,11 @@ use super::{
 };
 use crate::base::ids::Revision;
 
-/// What creates the watchers of a backend.
+/// The part of a backend that creates its watchers.
 pub trait WatchSource {
     fn watch(&self, spec: &WatchSpec, notifier: Notifier) -> crate::Result<Box<dyn EventCursor>>;
 
-    /// Tells the watchers of a node how to ask for values on disk, unless they know it already.
+    /// Sets how the watchers of a node request values that are on disk. Only the first call counts.
     fn set_loader(&self, _create: &dyn Fn() -> ValueLoader) {}
 
     /// Returns the newest known revision. On a node, a watcher that is polled afterwards misses no

@@ -78,9 +78,14 @@ impl WatchScriptRunner {
         let mvcc = Mvcc::new();
         let watch_hub = Arc::new(WatchHub::new(mvcc.reader()));
         watch_hub.set_leader(true, false);
-        let cursors = BTreeMap::new();
-        let notified = NotifiedNames::default();
-        Self { watch_hub, mvcc, other: None, cursors, notified, now: Instant::default() }
+        Self {
+            watch_hub,
+            mvcc,
+            other: None,
+            cursors: BTreeMap::new(),
+            notified: NotifiedNames::default(),
+            now: Instant::default(),
+        }
     }
 
     /// Returns the store of the member to which a command applies.
@@ -115,7 +120,9 @@ impl WatchScriptRunner {
                     ["put", key, value @ ..] => {
                         write.put(key.as_bytes(), value.concat().as_bytes(), LeaseId::new(0));
                     }
-                    ["delete", words @ ..] => drop(write.delete(&key_range(words)?)),
+                    ["delete", words @ ..] => {
+                        write.delete(&key_range(words)?);
+                    }
                     _ => return Err(format!("unknown operation {op:?}").into()),
                 }
             }
@@ -146,7 +153,7 @@ impl WatchScriptRunner {
     }
 
     fn watch(&mut self, args: &mut ArgumentConsumer<'_>) -> WatchScriptResult {
-        let no = args.take_key("no");
+        let left_out = args.take_key("no");
         let millis = number(args, "progress")?;
         let fragment_bytes = number(args, "fragment")?.map(usize::try_from).transpose()?;
         let fragment_bytes = fragment_bytes.and_then(NonZeroUsize::new);
@@ -159,8 +166,8 @@ impl WatchScriptRunner {
             range: key_range(words)?,
             from,
             filter: EventFilter {
-                no_puts: matches!(no, Some("puts" | "all")),
-                no_deletes: matches!(no, Some("deletes" | "all")),
+                no_puts: matches!(left_out, Some("puts" | "all")),
+                no_deletes: matches!(left_out, Some("deletes" | "all")),
                 no_reserved: false,
             },
             include_prev,
@@ -202,13 +209,13 @@ impl WatchScriptRunner {
     fn collect_garbage(&mut self, max_pinned_revisions: u64) -> String {
         let oldest_unread =
             self.watch_hub.oldest_unread(self.mvcc.min_protected_revision(max_pinned_revisions));
-        let pace = GcLimits {
+        let limits = GcLimits {
             work: usize::MAX,
             max_pinned_revisions,
             oldest_watched: oldest_unread,
             defragments: true,
         };
-        while self.mvcc.collect_garbage(pace) {}
+        while self.mvcc.collect_garbage(limits) {}
         let upto = self.mvcc.collected().map_or("none".to_owned(), |upto| upto.to_string());
         format!("last collected revision: {upto}\n")
     }
@@ -293,10 +300,13 @@ impl goldenscript::Runner for WatchScriptRunner {
                 let reach = number(&mut args, "reach")?.unwrap_or(u64::MAX);
                 Ok(self.collect_garbage(reach))
             }
-            "oldest" => Ok(self
-                .watch_hub
-                .oldest_unread(self.mvcc.min_protected_revision(u64::MAX))
-                .map_or("no watchers\n".to_owned(), |oldest| format!("revision {oldest}\n"))),
+            "oldest" => {
+                let min_protected = self.mvcc.min_protected_revision(u64::MAX);
+                match self.watch_hub.oldest_unread(min_protected) {
+                    Some(oldest) => Ok(format!("revision {oldest}\n")),
+                    None => Ok("no watchers\n".to_owned()),
+                }
+            }
             "snapshot" => {
                 let other = self.copy_store()?;
                 let revision = other.revision();
@@ -305,7 +315,7 @@ impl goldenscript::Runner for WatchScriptRunner {
             }
             "install" => {
                 let other = self.other.take().ok_or("no other member: see `snapshot`")?;
-                drop(self.mvcc.replace(other));
+                self.mvcc.replace(other);
                 let notify = args.take_key("notify") != Some("false");
                 if notify { self.notify(usize::MAX) } else { Ok(String::new()) }
             }

@@ -48,23 +48,19 @@ impl WatcherList {
 
     /// Removes and returns the last watcher.
     pub(super) fn pop(&mut self) -> Option<Arc<WatcherSlot>> {
-        let (rest, last) = match mem::take(self) {
-            Self::None => (Self::None, None),
-            Self::One(slot) => (Self::None, Some(slot)),
+        match mem::take(self) {
+            Self::None => None,
+            Self::One(slot) => Some(slot),
             Self::Several(mut several) => {
                 let last = several.slots.pop();
-                match several.slots.pop() {
-                    Some(first) if several.slots.is_empty() => (Self::One(first), last),
-                    Some(next) => {
-                        several.slots.push(next);
-                        (Self::Several(several), last)
-                    }
-                    None => (Self::None, last),
-                }
+                *self = if several.slots.len() > 1 {
+                    Self::Several(several)
+                } else {
+                    several.slots.pop().map_or(Self::None, Self::One)
+                };
+                last
             }
-        };
-        *self = rest;
-        last
+        }
     }
 
     /// Swaps two watchers. Does nothing if an index is out of bounds, because `Drop` calls this.

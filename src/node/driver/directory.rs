@@ -13,12 +13,14 @@ use crate::storage::{
     self, Bootstrap, InitialSnapshot, LockedDirs, SnapshotFileId, SnapshotHeader, Wal,
 };
 
-/// Returns the first state of a founder. This reads its backup, and changes no file.
+/// Returns the first state of a founder, or `None` for a node that joins.
+///
+/// This reads the founder's backup, if there is one, and changes no file.
 pub(super) fn first_state(vfs: &dyn Vfs, plan: &MemberPlan) -> Result<Option<StateMachine>> {
     let genesis = plan.genesis.clone();
     let machine = match &plan.backup {
         _ if genesis.members.is_empty() => return Ok(None),
-        Some(path) => read_backup(vfs, path)?.2.into_cluster(genesis)?,
+        Some(path) => read_backup(vfs, path)?.machine.into_cluster(genesis)?,
         None => StateMachine::new(genesis),
     };
     Ok(Some(machine))
@@ -37,12 +39,14 @@ pub(super) fn create_member(
         OldFiles::Discard => dirs.discard()?,
         OldFiles::SetAside { cluster, is_fault } => {
             dirs.set_aside(cluster)?;
-            // After the old files are gone, so that a crash before does not look like a recurrence.
+            // Mark the healing only after the old files are set aside. Otherwise, after a crash
+            // in between, the old fault would look like a second one, which is not healed.
             if is_fault {
                 dirs.set_healed(true)?;
             }
         }
     }
+
     let state = state.map(StateMachine::snapshot);
     let state = state.as_ref();
     dirs.format().reset(state.map_or(plan.genesis.format, StateSnapshot::format));
@@ -62,6 +66,7 @@ pub(super) fn create_member(
             ),
         }),
     };
+
     let cluster = plan.genesis.cluster;
     let history = dirs.snapshots.history();
     let mut recovery =
@@ -87,23 +92,30 @@ fn first_sections(
             .and_then(|(_, records)| history.import(records, revision)),
         None => history.import(std::iter::empty(), revision),
     };
-    files.map_or_else(|error| vec![Err(error)], |files| snapshot_sections(&files, state).collect())
+    match files {
+        Ok(files) => snapshot_sections(&files, state).collect(),
+        Err(error) => vec![Err(error)],
+    }
 }
 
-/// Reads and verifies a backup. The state lacks the values that can be evicted.
-pub fn read_backup(
-    vfs: &dyn Vfs,
-    path: &Path,
-) -> Result<(SnapshotHeader, SnapshotFileId, StateMachine)> {
-    let (head, mut sections) = storage::read(vfs, path)?;
-    let machine = StateMachine::restore_stubs(sections.by_ref(), &head.metadata)?;
+/// A backup that [`read_backup`] has read to its end.
+pub struct VerifiedBackup {
+    pub header: SnapshotHeader,
+    pub file: SnapshotFileId,
+    /// The state, without the values that can be evicted.
+    pub machine: StateMachine,
+}
+
+/// Reads and verifies a backup.
+pub fn read_backup(vfs: &dyn Vfs, path: &Path) -> Result<VerifiedBackup> {
+    let (header, mut sections) = storage::read(vfs, path)?;
+    let machine = StateMachine::restore_stubs(sections.by_ref(), &header.metadata)?;
     let digest = sections.verify()?;
-    let metadata = &head.metadata;
     let file = SnapshotFileId {
-        index: metadata.index,
-        term: metadata.term,
+        index: header.metadata.index,
+        term: header.metadata.term,
         file_bytes: digest.file_bytes,
         hash: digest.hash,
     };
-    Ok((head, file, machine))
+    Ok(VerifiedBackup { header, file, machine })
 }

@@ -11,7 +11,7 @@ use super::SnapshotWorker;
 use crate::base::entry::{Entry, HardState, Section};
 use crate::base::ids::Index;
 use crate::base::sync::Mutex;
-use crate::cluster::io::{Input, LogWrite, SnapshotFile};
+use crate::cluster::io::{DiskInput, Input, LogWrite, SnapshotFile};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::ValueFiles;
@@ -24,10 +24,11 @@ use crate::storage::{
 /// The maximum number of queued snapshot jobs. The core normally stays far below it.
 pub const MAX_SNAPSHOT_JOBS: usize = 1024;
 
-/// With less free space than this many margins, the disk keeps no spare files or older snapshots.
+/// If the free space is less than this multiple of the disk margin, the member keeps no spare log
+/// segments and no older snapshots.
 pub(super) const AMPLE_MARGINS: u64 = 4;
 
-/// The free space is measured this many times while the log grows by a margin.
+/// The number of times that the free space is measured while the log grows by one disk margin.
 const MEASUREMENTS_PER_MARGIN: u64 = 64;
 
 /// A snapshot that is being received: the snapshot worker fills it, the log storage installs it.
@@ -41,15 +42,17 @@ pub(super) type SharedWal = Arc<Mutex<Option<Wal>>>;
 /// The write-ahead log, and the snapshots that can replace it. Keeps the data directory locked.
 pub struct LogStorage {
     wal: SharedWal,
-    /// As of the last use of the log, so that a query never waits for the snapshot worker.
+    /// The statistics as of the last use of the log, so that a query never waits for the lock.
     stats: WalStats,
     snapshots: SnapshotStore,
     staging: Staging,
     margin_bytes: u64,
-    /// The bytes of the log since the free space was measured.
+    /// The bytes written to the log since the free space was measured. `u64::MAX` forces a new
+    /// measurement.
     unmeasured_bytes: u64,
-    /// The free space at the last measurement, and at the last report to the core.
+    /// The free space at the last measurement.
     free_bytes: u64,
+    /// The free space in the last report to the core.
     reported_bytes: u64,
     _lock: Arc<DirLock>,
 }
@@ -82,8 +85,8 @@ impl LogStorage {
     /// [`LogRoom::None`]. The caller must then pass the same batch again later. After an error,
     /// nothing more may be written.
     pub fn write(&mut self, batch: &[LogWrite]) -> Result<LogRoom> {
-        let shared = Arc::clone(&self.wal);
-        let mut wal = shared.lock();
+        let shared_wal = Arc::clone(&self.wal);
+        let mut wal = shared_wal.lock();
         let wal = wal.as_mut().expect("only a member writes to its log");
         let room = self.prepare(wal, batch)?;
         if room == LogRoom::None {
@@ -91,7 +94,7 @@ impl LogStorage {
         }
         for persist in batch {
             if let Some(metadata) = &persist.install_snapshot {
-                self.staging.lock().take();
+                drop(self.staging.lock().take());
                 wal.install(metadata)?;
             }
             wal.append(&persist.entries, persist.hard_state.as_ref())?;
@@ -109,6 +112,7 @@ impl LogStorage {
         wal.sync()
     }
 
+    /// Adopts the received snapshot if the batch installs it, and makes room for the batch.
     fn prepare(&mut self, wal: &mut Wal, batch: &[LogWrite]) -> Result<LogRoom> {
         if batch.iter().any(|write| write.install_snapshot.is_some()) {
             let mut staging = self.staging.lock();
@@ -131,7 +135,8 @@ impl LogStorage {
             self.measure_space(wal);
         }
         if room != LogRoom::Enough {
-            // The report that the log has room again must come with the current space.
+            // Measure again at the next call, so that the core learns the current free space
+            // together with the report that the log has room again.
             self.unmeasured_bytes = u64::MAX;
         }
         Ok(room)
@@ -146,17 +151,18 @@ impl LogStorage {
     /// Returns the report for the core if the free space has changed since the last call.
     pub fn take_space_report(&mut self) -> Option<Input> {
         let reported = std::mem::replace(&mut self.reported_bytes, self.free_bytes);
-        (reported != self.free_bytes).then_some(Input::FreeBytes(self.free_bytes))
+        (reported != self.free_bytes).then_some(Input::Disk(DiskInput::FreeBytes(self.free_bytes)))
     }
 
     /// Releases the log segments up to the index `release`, and prepares the next write.
     ///
     /// A release also measures the free space. This is never urgent: call it when no write waits.
     pub fn housekeep(&mut self, release: Option<Index>) -> Result<LogRoom> {
-        let shared = Arc::clone(&self.wal);
-        let mut wal = shared.lock();
+        let shared_wal = Arc::clone(&self.wal);
+        let mut wal = shared_wal.lock();
         let Some(wal) = wal.as_mut() else { return Ok(LogRoom::Enough) };
-        // The index can be from the log of a former member.
+        // Never release more than the oldest snapshot covers: after a healing, `release` can be an
+        // index in the log of the former member.
         if let Some(upto) = release.min(self.snapshots.oldest_index()) {
             wal.release(upto)?;
         }

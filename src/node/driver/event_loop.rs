@@ -8,17 +8,18 @@ use std::sync::Arc;
 
 use crate::base::application_code::contain_panics;
 use crate::base::ids::Revision;
+use crate::base::status::Status;
 use crate::base::time::Instant;
-use crate::cluster::io::{Input, Output, RequestId, Response};
-use crate::cluster::lifecycle::{Core, CoreStatus};
+use crate::cluster::io::{Input, Output, ReplicaInput, RequestId, RequestInput, Response};
+use crate::cluster::lifecycle::Core;
 use crate::cluster::members::{FoundRequest, MemberInput};
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MissingValues;
-use crate::requests::{LeaseState, ManagedLease};
-use crate::requests::{Limits, Lookup, MAX_NAMED_LEASES, Request};
-use crate::requests::{StageTimes, Timers};
+use crate::requests::{
+    LeaseState, Limits, Lookup, MAX_NAMED_LEASES, ManagedLease, Request, StageTimes, Timers,
+};
 use crate::state_machine::{
     Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange,
 };
@@ -31,7 +32,8 @@ use super::write_queue::WriteQueue;
 /// The name of the application code that runs when a response is sent. Logged if it panics.
 const WAKER: &str = "the waker of a call";
 
-/// The number of envelopes for which the queue keeps its memory. Only their bytes have a limit.
+/// The capacity to which the queue of envelopes shrinks after an iteration. The mailbox limits only
+/// the bytes of envelopes, so a burst of small ones can make the queue very long.
 const KEPT_ENVELOPES: usize = 4_096;
 
 /// The core and the requests that wait for its responses.
@@ -47,7 +49,7 @@ pub struct Driver {
     pending_compactions: Vec<PendingCompaction>,
     /// Requests to end the sessions, which wait until no other request is pending.
     closers: Vec<PendingRequest>,
-    /// Requests for parts of the state, which is now recent enough for them.
+    /// Lookups for which the state is recent enough. Each iteration responds to some of them.
     lookups: VecDeque<PendingRequest>,
     timers: Timers<Instant>,
     /// Timers that expire at a version of the members instead of a time.
@@ -56,7 +58,7 @@ pub struct Driver {
     attribute_watchers: Timers<u64>,
     job_waiters: JobWaiters,
     slow: SlowRequests,
-    /// To send after the driver lock is released: waking a caller can run its code.
+    /// Sent after the driver lock is released, because waking a caller can run the caller's code.
     responses: Responses,
 }
 
@@ -111,27 +113,33 @@ impl Driver {
         mailbox: &Mailbox,
         mut execute: impl FnMut(Output) -> Result<()>,
     ) -> Result<Responses> {
-        // Collect for the writes of the previous iteration here, after its responses were sent.
+        // Collect garbage for the writes of the previous iteration. Doing that here, and not at
+        // the end of that iteration, does not delay its responses.
         self.core.garbage_collector().assist();
         mailbox.take_all(&mut self.batch);
         // Read the clock after taking the input: `now` must not be earlier than any input (see
         // `Core::handle`).
         let now = read_clock();
         self.slow.clock.advance(now);
+
         // Process reports of durable writes first, then messages from peers, then new requests.
         let mut crashes = Vec::new();
         while let Some(report) = self.batch.reports.pop_front() {
             match report {
-                // The last envelopes of that member would void the report.
-                Input::Gone { .. } => crashes.push(report),
+                // Handle this after the envelopes. Otherwise the last envelopes of the member that
+                // is gone would make it look alive again.
+                Input::Replica(ReplicaInput::Gone { .. }) => crashes.push(report),
                 report => self.core.handle(now, report)?,
             }
         }
         while let Some(envelope) = self.batch.envelopes.pop_front() {
-            self.core.handle(now, Input::Deliver(envelope))?;
+            self.core.handle(now, Input::Replica(ReplicaInput::Deliver(envelope)))?;
         }
-        crashes.into_iter().try_for_each(|report| self.core.handle(now, report))?;
+        for report in crashes {
+            self.core.handle(now, report)?;
+        }
         self.batch.envelopes.shrink_to(KEPT_ENVELOPES);
+
         self.write_queue.expire(now, &self.core);
         while let Some(request) = self.next_request(now) {
             if let Some(input) = self.register_request(request, mailbox) {
@@ -141,6 +149,7 @@ impl Driver {
         for (request, error) in self.write_queue.failed.drain(..) {
             self.responses.push(request, Response::Failed(error));
         }
+
         self.core.handle(now, Input::Time)?;
         while let Some(output) = self.core.poll()? {
             match output {
@@ -149,6 +158,7 @@ impl Driver {
                 output => execute(output)?,
             }
         }
+
         self.write_queue.observe(now, self.core.machine());
         self.finish_compactions(now);
         self.finish_lookups();
@@ -182,18 +192,20 @@ impl Driver {
 
     /// Returns the next request for the core. A write may have to wait for its turn.
     fn next_request(&mut self, now: Instant) -> Option<PendingRequest> {
-        let queue = &mut self.write_queue;
         let machine = self.core.machine();
-        let mut arrived = std::iter::from_fn(|| self.batch.requests.pop_front());
-        let admitted = arrived.find_map(|it| queue.admit(it, machine));
-        admitted.or_else(|| queue.pop(now, machine))
+        while let Some(request) = self.batch.requests.pop_front() {
+            if let Some(admitted) = self.write_queue.admit(request, machine) {
+                return Some(admitted);
+            }
+        }
+        self.write_queue.pop(now, machine)
     }
 
     /// Returns the status of the core. Its counts include the writes that wait for their turn.
-    pub fn status(&self) -> CoreStatus {
+    pub fn status(&self) -> Status {
         let mut status = self.core.status();
-        status.pending_writes += self.write_queue.len();
-        status.failed_writes += self.write_queue.expired;
+        status.traffic.pending_writes += self.write_queue.len() as u64;
+        status.traffic.failed_writes += self.write_queue.expired;
         status
     }
 
@@ -230,25 +242,29 @@ impl Driver {
         let timers = self.timers.take_all().chain(self.member_watchers.take_all());
         let timers =
             timers.chain(self.attribute_watchers.take_all()).chain(self.job_waiters.take_all());
-        let in_replica = self.pending_requests.drain(..).flatten().chain(compactions);
-        let in_replica = in_replica
+        let admitted = self.pending_requests.drain(..).flatten().chain(compactions);
+        let admitted = admitted
             .chain(self.closers.drain(..))
             .chain(self.lookups.drain(..))
             .chain(responses.into_iter().map(|(request, _)| request))
             .chain(timers.map(PendingRequest::timer));
         let mut unanswered = Responses::default();
-        for request in in_replica {
+        for request in admitted {
             let error = make_error();
             let error = if request.is_write() { error.with_unknown_outcome() } else { error };
             unanswered.push(request, Response::Failed(error));
         }
         self.free_slots.clear();
+
+        // The core has not seen these requests, so they have no effect.
         let mut queued = std::mem::take(&mut self.batch).requests;
         queued.extend(self.write_queue.take_all());
         mailbox.take_all(&mut self.batch);
         queued.append(&mut self.batch.requests);
         self.batch = MailboxBatch::default();
-        queued.into_iter().for_each(|it| unanswered.push(it, Response::Failed(make_error())));
+        for request in queued {
+            unanswered.push(request, Response::Failed(make_error()));
+        }
         lost_leases.extend(self.core.end_managed_leases());
         Responses { lost_leases, ..unanswered }
     }
@@ -271,7 +287,9 @@ impl Driver {
         ]);
     }
 
-    /// Registers a request and returns the input for the core, or `None` for a timer.
+    /// Registers a request, and returns the input for the core.
+    ///
+    /// Returns `None` for a timer or a job waiter, which the driver handles without the core.
     fn register_request(
         &mut self,
         mut pending: PendingRequest,
@@ -283,43 +301,60 @@ impl Driver {
         let request_id = RequestId(index as u64);
         let input = match &mut pending.request {
             Request::Write(payload) | Request::Compact(payload) => {
-                Input::Write { request_id, payload: std::mem::take(payload), deadline }
+                Input::Request(RequestInput::Write {
+                    request_id,
+                    payload: std::mem::take(payload),
+                    deadline,
+                })
             }
-            Request::KeepAlive(lease) => Input::KeepAlive { request_id, lease: *lease, deadline },
-            Request::OpenLease(opening) => {
-                Input::OpenLease { request_id, opening: std::mem::take(opening), deadline }
+            Request::KeepAlive(lease) => {
+                Input::Request(RequestInput::KeepAlive { request_id, lease: *lease, deadline })
             }
+            Request::OpenLease(opening) => Input::Request(RequestInput::OpenLease {
+                request_id,
+                opening: std::mem::take(opening),
+                deadline,
+            }),
             Request::Lookup(lookup) => match **lookup {
-                Lookup::Lease { .. } => Input::Read { request_id, deadline },
-                Lookup::Hash(_) => Input::Pin { request_id },
+                Lookup::Lease { .. } => Input::Request(RequestInput::Read { request_id, deadline }),
+                Lookup::Hash(_) => Input::Request(RequestInput::Pin { request_id }),
                 Lookup::AwaitJob(_) => {
                     self.add_job_waiter(pending, mailbox);
                     return None;
                 }
-                _ => Input::Inspect { request_id },
+                _ => Input::Request(RequestInput::Inspect { request_id }),
             },
-            Request::Read | Request::Probe => Input::Read { request_id, deadline },
-            Request::ListMembers => Input::Inspect { request_id },
+            Request::Read | Request::Probe => {
+                Input::Request(RequestInput::Read { request_id, deadline })
+            }
+            Request::ListMembers => Input::Request(RequestInput::Inspect { request_id }),
             Request::Values { missing, .. } => {
                 let files = Arc::clone(&missing.files);
                 let stubs = std::mem::take(&mut missing.stubs);
-                Input::Values { request_id, missing: MissingValues { files, stubs }, deadline }
+                Input::Request(RequestInput::Values {
+                    request_id,
+                    missing: MissingValues { files, stubs },
+                    deadline,
+                })
             }
-            Request::EndSessions => Input::EndSessions { request_id },
-            Request::Transfer(to) => Input::TransferLeadership { request_id, to: *to, deadline },
+            Request::EndSessions => Input::Request(RequestInput::EndSessions { request_id }),
+            Request::Transfer(to) => {
+                Input::Replica(ReplicaInput::TransferLeadership { request_id, to: *to, deadline })
+            }
             Request::Found(backup) => {
                 MemberInput::Found(FoundRequest { request_id, backup: backup.take() }).into()
             }
             Request::Leave => {
                 let leave = MemberChange::Leave { id: self.core.address().node };
                 let payload = Command::ChangeMembers(Box::new(leave)).encode();
-                Input::Write { request_id, payload, deadline }
+                Input::Request(RequestInput::Write { request_id, payload, deadline })
             }
             Request::Timer | Request::MembersChanged(_) | Request::AttributesChanged(_) => {
                 self.add_timer(pending, mailbox);
                 return None;
             }
         };
+
         match self.pending_requests.get_mut(index) {
             Some(slot) => {
                 assert!(slot.is_none(), "free slot {index} contains a request");
@@ -331,7 +366,9 @@ impl Driver {
         Some(input)
     }
 
-    /// Starts a timer or a wait for other members, or rejects it if there are too many.
+    /// Starts a timer, or a wait for a change of the members or the attributes.
+    ///
+    /// Rejects the request if too many of its kind are waiting.
     fn add_timer(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
         // Timers have a limit of their own, because the core has no work for them.
         mailbox.mark_completed(1, 0);
@@ -339,7 +376,7 @@ impl Driver {
         let added = match pending.request {
             Request::Timer => self.timers.add(pending.deadline(), pending.response, limit),
             Request::MembersChanged(after) => {
-                // The caller chooses `after`. No list ever has the highest version.
+                // The caller can pass the highest version. No list of members ever reaches it.
                 self.member_watchers.add(after.get().saturating_add(1), pending.response, limit)
             }
             Request::AttributesChanged(after) => {
@@ -361,10 +398,13 @@ impl Driver {
             unreachable!("a waiter has a lookup")
         };
         let Lookup::AwaitJob(queue) = *lookup else { unreachable!("not a waiter: {lookup:?}") };
-        let response = match self.job_waiters.check_room() {
-            _ if self.core.machine().jobs().ready_count(&queue) > 0 => Response::Done,
-            Ok(()) => return self.job_waiters.add(&queue, pending.response),
-            Err(error) => Response::Failed(error),
+        let response = if self.core.machine().jobs().ready_count(&queue) > 0 {
+            Response::Done
+        } else if let Err(error) = self.job_waiters.check_room() {
+            Response::Failed(error)
+        } else {
+            self.job_waiters.add(&queue, pending.response);
+            return;
         };
         self.responses.push(PendingRequest::timer(pending.response), response);
     }
@@ -377,20 +417,18 @@ impl Driver {
         self.write_queue.on_response(&pending, &response);
         // Most outputs of a large batch are responses. Growing the list would copy them repeatedly.
         self.responses.responses.reserve(self.core.output_count() + 1);
+
         let machine = self.core.machine();
         match (&pending.request, response) {
             (
                 Request::Compact(_),
                 Response::Applied(command_response @ CommandResponse::Compacted { .. }),
             ) => {
-                let deadline = pending.deadline();
-                let gc_target = machine.mvcc().compacted();
-                let request = pending;
                 self.pending_compactions.push(PendingCompaction {
-                    request,
-                    deadline,
+                    deadline: pending.deadline(),
+                    request: pending,
                     command_response,
-                    gc_target,
+                    gc_target: machine.mvcc().compacted(),
                 });
             }
             (Request::EndSessions, Response::Done) => self.closers.push(pending),
@@ -401,7 +439,7 @@ impl Driver {
         }
     }
 
-    /// Responds to lookups, until they have copied as many items as one entry may examine.
+    /// Responds to lookups. Stops when they have copied as many items as a log entry may examine.
     fn finish_lookups(&mut self) {
         let mut items = 0;
         while items < MAX_CHANGES * KEYS_PER_CHANGE
@@ -419,7 +457,10 @@ impl Driver {
         }
     }
 
-    /// Lets a closing node continue once it has no request and no vote to hand over, or no leader.
+    /// Responds to the requests of a closing node to end its sessions, so that the close continues.
+    ///
+    /// That happens when no request is pending and no vote is left to hand over, or when the node
+    /// has no leader.
     fn finish_drain(&mut self) {
         let is_idle = self.free_slots.len() == self.pending_requests.len()
             && self.write_queue.len() == 0
@@ -434,8 +475,9 @@ impl Driver {
     /// Responds to compactions whose garbage is collected or whose deadline has passed.
     fn finish_compactions(&mut self, now: Instant) {
         let collected = self.core.garbage_collector().physically_compacted();
-        let is_finished =
-            |it: &mut PendingCompaction| collected >= it.gc_target || it.deadline <= now;
+        let is_finished = |compaction: &mut PendingCompaction| {
+            collected >= compaction.gc_target || compaction.deadline <= now
+        };
         for compaction in self.pending_compactions.extract_if(.., is_finished) {
             let response = if collected >= compaction.gc_target {
                 Response::Applied(compaction.command_response)
@@ -475,7 +517,7 @@ fn look_up(core: &Core, request: &Request) -> Result<Response> {
             Response::ClientNames(machine.leases().clients_of(&leases).into_iter().collect())
         }
         Lookup::MemberNames => Response::MemberNames(
-            core.member_list().members.into_iter().map(|it| (it.id, it.name)).collect(),
+            core.member_list().members.into_iter().map(|member| (member.id, member.name)).collect(),
         ),
         _ => return Err(Error::invalid("the event loop does not run this lookup")),
     })
@@ -488,23 +530,33 @@ impl Responses {
 
     /// Sends the responses. The driver lock must be released first.
     pub fn send(self, mailbox: &Mailbox) {
-        let counted = self.responses.iter().filter(|(pending, _)| !pending.is_timer());
-        let (count, bytes) =
-            counted.fold((0, 0), |(count, bytes), (pending, _)| (count + 1, bytes + pending.bytes));
+        // A timer stopped counting as a pending request when it started.
+        let mut count = 0;
+        let mut bytes = 0;
+        for (pending, _) in &self.responses {
+            if !pending.is_timer() {
+                count += 1;
+                bytes += pending.bytes;
+            }
+        }
         if count > 0 {
             mailbox.mark_completed(count, bytes);
         }
         contain_panics(WAKER, self.responses, |(pending, response)| {
             pending.response.send(response.into_result());
         });
-        self.lost_leases.iter().for_each(|lease| lease.wakers.wake());
+        for lease in &self.lost_leases {
+            lease.wakers.wake();
+        }
     }
 
     /// Drops all requests without a response, as if the process had been killed.
     #[cfg(any(test, feature = "internals"))]
     pub fn drop_silently(self) {
         drop(self.responses);
-        self.lost_leases.iter().for_each(|lease| lease.wakers.wake());
+        for lease in &self.lost_leases {
+            lease.wakers.wake();
+        }
     }
 }
 

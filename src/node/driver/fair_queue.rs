@@ -11,7 +11,8 @@ use crate::base::vec_map::VecMap;
 /// Flows without waiting writes are removed only above this number.
 const MIN_FLOWS: usize = 64;
 
-/// The releases of a share are a separate flow, so they do not wait for its data.
+/// Identifies a flow. The releases of a share are a separate flow, so that they do not wait for the
+/// other writes of that share.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FlowId {
     pub(super) share: Option<Bytes>,
@@ -32,13 +33,14 @@ pub(super) struct FairQueue {
     flows: VecMap<FlowId, WriteFlow>,
     /// The virtual time: the start of the last write that has left.
     clock: u64,
+    /// The number of writes pushed so far. It orders the writes with equal start times.
     arrivals: u64,
     bytes: usize,
 }
 
 #[derive(Default)]
 struct WriteFlow {
-    /// The virtual time at which its last write ends.
+    /// The virtual time at which the last write of the flow ends.
     end: u64,
     backlog: WriteBacklog,
 }
@@ -76,14 +78,14 @@ impl FairQueue {
         flow.backlog.bytes -= request.bytes;
         self.bytes -= request.bytes;
         self.clock = start;
-        // The shares begin anew when no write waits.
+        // When no write waits, the queue forgets how much each flow has used.
         if self.heap.is_empty() {
             *self = Self::default();
         }
         Some((request, id))
     }
 
-    /// Removes and returns the selected writes. No flow stays charged for them.
+    /// Removes and returns the selected writes. Their cost no longer counts against their flows.
     pub(super) fn remove_where(
         &mut self,
         is_selected: impl Fn(&PendingRequest) -> bool,

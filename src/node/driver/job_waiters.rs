@@ -16,15 +16,15 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::requests::ResponseSender;
 use crate::state_machine::queue::JobIndex;
 
-/// The maximum size of all waiters. The last one can exceed it.
+/// The maximum size of all waiters. The waiter that reaches the limit may exceed it.
 const MAX_BYTES: usize = 64 << 20;
 
-/// What a waiter counts in addition to the directory of its queue.
+/// The size that a waiter counts toward the limit, in addition to the key prefix of its queue.
 const WAITER_BYTES: usize = 256;
 
 const CHECKS_PER_ELECTION_TIMEOUT: u32 = 10;
 
-/// See the module documentation.
+/// The waiting consumers of all queues. See the module documentation.
 pub(super) struct JobWaiters {
     queues: BTreeMap<Bytes, WaitedQueue>,
     bytes: usize,

@@ -21,8 +21,7 @@ use crate::cluster::io::Input;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::StageMark;
-use crate::requests::{Lookup, Request, ResponseSender, Submission};
+use crate::requests::{Lookup, Request, ResponseSender, StageMark, Submission};
 use crate::state_machine::Command;
 
 /// The number of [`Mailbox::is_busy`] calls for which the node counts as busy after a request.
@@ -42,13 +41,14 @@ pub struct PendingRequest {
     pub bytes: usize,
     /// The name of the share of the caller, such as that of a client.
     pub share: Option<Bytes>,
-    /// What a write counts in the write queue (`write_queue.rs`), or 0.
+    /// The cost of a write in the write queue (`write_queue.rs`), or 0 for other requests.
     pub cost: usize,
     /// When the core has received the request.
     pub admitted: Option<StageMark>,
 }
 
-/// The reserves are the limits divided by this.
+/// Each limit on requests has a reserve, which is the limit divided by this number. Renewals and
+/// releases may exceed the limit of the count by its reserve, and small requests that of the bytes.
 const RESERVE_DIVISOR: usize = 16;
 
 /// While this many reports are queued, new hints (see [`Mailbox::push_hint`]) are dropped.
@@ -69,26 +69,26 @@ pub struct MailboxBatch {
     pub envelopes: VecDeque<Envelope>,
     pub requests: VecDeque<PendingRequest>,
     envelope_bytes: usize,
-    /// The memory of concurrent small writes, so that the thread of a caller frees its own buffer.
+    /// The pages to which concurrent small writes are copied. The buffer of a caller is then freed
+    /// by the thread that has allocated it.
     ///
-    /// A page has consecutive writes. Those that can wait for long are copied out
-    /// ([`EntryPages::detach`]), so the windows of the write queue limit the pages in use.
+    /// A page contains consecutive writes. A write that must wait in the write queue is copied out
+    /// again ([`EntryPages::detach`]), so the windows of that queue limit the pages in use.
     pages: EntryPages,
 }
 
 impl PendingRequest {
-    /// Returns a timer that has expired or was rejected.
+    /// Wraps the sender of a timer that has expired or was rejected, so that it gets its response.
     pub fn timer(response: ResponseSender) -> Self {
-        let (timeout, received_at, bytes, share, cost, admitted) = Default::default();
         Self {
             request: Request::Timer,
             response,
-            timeout,
-            received_at,
-            bytes,
-            share,
-            cost,
-            admitted,
+            timeout: Duration::ZERO,
+            received_at: Instant::default(),
+            bytes: 0,
+            share: None,
+            cost: 0,
+            admitted: None,
         }
     }
 
@@ -106,6 +106,7 @@ impl PendingRequest {
     }
 }
 
+/// Returns whether a request can complete only with a quorum of the members.
 pub(super) fn needs_quorum(request: &Request) -> bool {
     match request {
         Request::Lookup(lookup) => matches!(**lookup, Lookup::Lease { .. }),
@@ -162,14 +163,16 @@ impl Mailbox {
         let Submission { mut request, timeout, share, response } = submission;
         let bytes = request.payload_bytes();
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
+
         let mut queues = self.queues.lock();
         let is_late = self.is_draining.load(Ordering::Relaxed) && needs_quorum(&request);
         if is_late || self.closed.load(Ordering::Relaxed) {
             return Err(Error::closed());
         }
+
         let pending = usize::try_from(self.pending.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
-        // These may exceed `max_requests`: the node submits them once, when it closes, or once for
-        // each watcher.
+        // These requests may exceed `max_requests`, because there are few of them: the node submits
+        // them once when it closes, or once for each watcher.
         let is_limited = !matches!(
             request,
             Request::EndSessions | Request::Leave | Request::Values { is_limited: false, .. }
@@ -189,6 +192,7 @@ impl Mailbox {
             );
             return Err(Error::new(ErrorKind::Overloaded, text));
         }
+
         let total = self.pending_bytes.load(Ordering::Relaxed) + bytes;
         let limit = if bytes <= SMALL_WRITE_BYTES { self.max_bytes() } else { max_request_bytes };
         if total > limit && pending > 0 {
@@ -198,7 +202,9 @@ impl Mailbox {
             );
             return Err(Error::new(ErrorKind::Overloaded, text));
         }
-        // A single write is not worth a page, and renewals have no window.
+
+        // Copy the write to a shared page. A single write is not worth a page. Renewals bypass the
+        // windows of the write queue, so nothing would limit the pages that they keep in use.
         if let Request::Write(payload) = &mut request
             && pending > 0
             && !Command::encoded_keeps_leases(payload)
@@ -206,6 +212,7 @@ impl Mailbox {
         {
             *payload = copy;
         }
+
         self.pending.fetch_add(1, Ordering::Relaxed);
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         queues.requests.push_back(PendingRequest {
@@ -281,7 +288,7 @@ impl Mailbox {
         self.has_input.store(true, Ordering::Release);
     }
 
-    /// Queues a report of the transport, or a message of the search.
+    /// Queues a report of the transport, or a message with which a node searches for its cluster.
     ///
     /// Both may be lost, so the input is dropped if many reports are queued.
     pub fn push_hint(&self, input: Input) {
@@ -329,7 +336,7 @@ impl Mailbox {
         self.limits.max_requests + self.limits.max_requests / RESERVE_DIVISOR
     }
 
-    /// Returns the limit of their size, with the reserve for small requests.
+    /// Returns the limit of the bytes of pending requests, with the reserve for small requests.
     fn max_bytes(&self) -> usize {
         self.limits.max_request_bytes + self.limits.max_request_bytes / RESERVE_DIVISOR
     }

@@ -1,4 +1,4 @@
-//! A cluster member without threads: the parts that run a replica (`cluster/replication/`).
+//! A cluster member without threads: the parts that run the core (`cluster/lifecycle/`).
 //!
 //! ```text
 //!   requests ──┐
@@ -9,8 +9,8 @@
 //! ```
 //!
 //! The other modules of `node/` run these parts with threads, a clock and a disk, and the crate
-//! `quorate-sim` simulates all three. Both only decide when to call these parts. The simulator
-//! therefore tests the code that runs in production.
+//! `quorate-sim` simulates all three. A node and the simulator only decide when to call these
+//! parts, so the simulator tests the code that runs in production.
 //!
 //! Invariants:
 //! * The event loop never waits for a disk. An iteration touches no file: it queues all slow work
@@ -34,7 +34,7 @@ mod slow_requests;
 mod worker;
 mod write_queue;
 
-pub use self::directory::read_backup;
+pub use self::directory::{VerifiedBackup, read_backup};
 pub use self::disk_io::{LogStorage, MAX_SNAPSHOT_JOBS, snapshot_head, stuck_worker_error};
 pub use self::event_loop::Driver;
 pub use self::mailbox::Mailbox;

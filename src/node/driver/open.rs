@@ -10,8 +10,7 @@ use crate::base::vfs::Disk;
 use crate::cluster::envelope::EnvelopeAddress;
 use crate::cluster::lifecycle::{Core, DirectoryState, RecoveredMember, SearchCause};
 use crate::cluster::members::{MemberPlan, SecretSeed};
-use crate::cluster::replication::{MemberIdentity, ReplicaSettings};
-use crate::cluster::replication::{RetentionPolicy, StoredLog};
+use crate::cluster::replication::{MemberIdentity, ReplicaSettings, RetentionPolicy, StoredLog};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::requests::Limits;
@@ -27,8 +26,8 @@ use super::event_loop::Driver;
 use super::mailbox::{Mailbox, MailboxLimits};
 use super::recovery::StateRecovery;
 
-/// The log in memory after an open is at most the maximum size of the log divided by this: 4 MiB by
-/// default, or some 10,000 small entries.
+/// After an open, the log in memory has at most `snapshot_log_bytes` divided by this number. That
+/// is 4 MiB by default, or some 10,000 small entries.
 const NEWEST_LOG_DIVISOR: u64 = 8;
 
 /// An opened member that has no threads yet.
@@ -64,14 +63,17 @@ pub fn open(
     let machine_limits = MachineLimits { formats: config.formats, ..machine_limits };
     let dirs = lock(config)?;
     let settings = replica_settings(config, machine_limits);
+
     let address = config.address.as_ref().unwrap_or(&config.name);
     let has_seeds = config.seeds.iter().any(|seed| seed != address);
     let founds_alone =
         config.found_if_all_empty && !has_seeds && settings.voters == 1 && config.may_vote;
     if founds_alone && dirs.identity()?.is_none() {
-        // The core numbers its own directories from 0, so this number never repeats.
+        // The number selects the ids that are derived from the seed. The core counts from 0 for
+        // the members that it creates, so it never uses `u64::MAX`.
         found(&dirs, config, &MemberPlan::founder(&settings, address, seed, u64::MAX))?;
     }
+
     let cluster = check_identity(config, &dirs)?;
     let max_newest_bytes = config.snapshot_log_bytes / NEWEST_LOG_DIVISOR;
     let history = dirs.snapshots.history();
@@ -92,18 +94,22 @@ pub fn open(
         }
         Err(error) => return Err(error),
     };
+
     let cluster = storage.as_ref().map_or(cluster, |storage| storage.identity.cluster);
     let empty = || StateMachine::new(Genesis { cluster, ..Genesis::default() });
     let (identity, machine, log) = match &mut storage {
         Some(storage) => recovered_member(seed, recovery, storage)?,
         None => (seed.identity(0), empty(), None),
     };
-    let has_healed = dirs.has_healed()?;
-    let damages = dirs.snapshots.broken_count();
-    let directory = DirectoryState { cause, has_healed, damages };
+    let directory = DirectoryState {
+        cause,
+        has_healed: dirs.has_healed()?,
+        damages: dirs.snapshots.broken_count(),
+    };
     let recovered = RecoveredMember { identity, cluster, machine, log, directory, seed };
     let core = Core::new(settings, recovered, now)?;
     report_open(config, &core, storage.as_ref());
+
     #[cfg(any(test, feature = "internals"))]
     let was_truncated = storage.as_ref().is_some_and(|storage| storage.truncated.is_some());
     let snapshots = dirs.snapshots.clone();
@@ -128,11 +134,13 @@ pub fn open(
     })
 }
 
-/// Returns the cluster of the directory, or 0. Fails if it was last opened in too new a format.
+/// Returns the cluster of the directory, or 0 if it is unknown.
+///
+/// Fails if the directory was last opened in a format that is too new for this node.
 fn check_identity(config: &Config, dirs: &LockedDirs) -> Result<ClusterId> {
-    // The open reports why the file cannot be read.
+    // If the identity file cannot be read, `LockedDirs::open` reports why.
     let Ok(Some(found)) = dirs.identity() else { return Ok(ClusterId::default()) };
-    // The format can have risen since then, so an old one proves nothing.
+    // Accept a format that is too old: the cluster may have raised it since the file was written.
     let format = found.format.max(config.formats.oldest());
     config.formats.check(format, config.data_dir.display())?;
     Ok(found.owner.cluster)
@@ -155,7 +163,8 @@ fn found(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
 
 fn create_in(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
     let state = first_state(dirs.snapshots.vfs(), plan)?;
-    create_member(dirs, &config.name, plan, state.as_ref(), config.value_memory_bytes).map(drop)
+    create_member(dirs, &config.name, plan, state.as_ref(), config.value_memory_bytes)?;
+    Ok(())
 }
 
 fn lock(config: &Config) -> Result<LockedDirs> {
@@ -201,7 +210,8 @@ fn report_open(config: &Config, core: &Core, storage: Option<&OpenedStorage>) {
     let member = &*config.name;
     let dir = config.data_dir.display();
     let Some(storage) = storage else {
-        return tracing::info!(%cluster, member, %dir, "opened without data: asks the seeds");
+        tracing::info!(%cluster, member, %dir, "opened without data: asks the seeds");
+        return;
     };
     if let Some(torn) = &storage.truncated {
         let path = torn.path.display();

@@ -10,15 +10,16 @@ use crate::storage::{HistoryStore, SnapshotHeader, SnapshotReader, StateReceiver
 
 /// Applies the committed entries of the log, except the newest ones.
 ///
-/// The newest ones become the log in memory, for members that lag slightly, and the replica applies
-/// them. Older entries are dropped, so a long log needs little memory. An inspection applies all.
+/// The newest entries become the log in memory, from which members that lag slightly can catch up.
+/// The replica applies them later. Older entries are dropped once they are applied, so a long log
+/// needs little memory. The inspection of a stopped member keeps no entries, and applies them all.
 pub(crate) struct StateRecovery {
     cluster: ClusterId,
     limits: MachineLimits,
     /// The maximum size of `newest`.
     max_newest_bytes: u64,
     history: HistoryStore,
-    /// The memory for values.
+    /// The number of bytes that values may take in memory.
     pub(crate) value_budget: u64,
     pub(crate) machine: StateMachine,
     /// Committed entries that are not applied yet.
@@ -49,7 +50,7 @@ impl StateRecovery {
         }
     }
 
-    /// Appends entries, and applies all but the newest. Blocks.
+    /// Appends entries, and applies all but the newest. Blocks if an entry needs values from disk.
     ///
     /// Stops before a change of the configuration if `conf_after` does not know its result. Also
     /// stops before an entry that needs an unreadable value, and returns the error of that read.
@@ -101,14 +102,17 @@ impl StateReceiver for StateRecovery {
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<()> {
-        // The open must fail before it changes a file, if such a raise has an effect.
+        // An entry may raise the format beyond what this node supports. If that raise takes effect,
+        // the open must fail before it changes a file. So apply all entries now.
         let mut raises = entries.iter().filter_map(|entry| encoded_raise(&entry.data));
         if raises.any(|format| format > self.limits.formats.newest()) {
             self.max_newest_bytes = 0;
         }
-        // Only consensus can apply a change of the configuration, so it gets all entries from
-        // there. If a value is lost, the replica asks the other members for it.
-        if let Some(error) = self.replay(entries, |_| None)?
+        // Only consensus can apply a change of the configuration, so the replica receives that
+        // entry and all later ones. The same holds for an entry that needs a lost value: the
+        // replica asks the other members for the value, if there are any.
+        let read_error = self.replay(entries, |_| None)?;
+        if let Some(error) = read_error
             && self.machine.members().len() <= 1
         {
             return Err(error);

@@ -6,9 +6,10 @@ use super::mailbox::{PendingRequest, needs_quorum};
 use crate::base::application_code::log_event;
 use crate::base::time::Instant;
 use crate::cluster::lifecycle::Core;
-use crate::requests::{Lookup, Request, Response};
-use crate::requests::{SlowCallLog, StageClock, StageTimes, WaitStage};
+use crate::requests::{Lookup, Request, Response, SlowCallLog, StageClock, StageTimes, WaitStage};
 
+/// Measures how long requests wait in each stage, and logs the slow requests.
+#[derive(Default)]
 pub(super) struct SlowRequests {
     pub(super) clock: StageClock,
     threshold: Duration,
@@ -21,12 +22,13 @@ pub(super) struct SlowRequests {
 
 impl SlowRequests {
     pub(super) fn new(threshold: Duration) -> Self {
-        let (clock, log, served_since, last) = Default::default();
-        Self { clock, threshold, log, served_since, last }
+        Self { threshold, ..Self::default() }
     }
 
-    /// Logs the slow responses of an iteration, and adds the longest stage to the timeouts of
-    /// writes. The timeout of a read has its stage already.
+    /// Logs the slow responses of an iteration.
+    ///
+    /// If a write has timed out, this appends to its error the stage in which it waited longest.
+    /// The error of a read already names its stage.
     pub(super) fn end_iteration(
         &mut self,
         now: Instant,
@@ -35,12 +37,12 @@ impl SlowRequests {
     ) {
         self.clock.stage = core.wait_stage();
         for (pending, response) in responses {
-            let start = pending.admitted;
+            let admitted = pending.admitted;
             let received_at = pending.received_at;
-            let times = || self.clock.times(received_at, start.unwrap_or(self.clock.mark()));
+            let times = || self.clock.times(received_at, admitted.unwrap_or(self.clock.mark()));
             if let Response::Failed(error) = response
                 && error.is_timeout()
-                && start.is_some()
+                && admitted.is_some()
                 && matches!(
                     pending.request,
                     Request::Write(_) | Request::OpenLease(_) | Request::KeepAlive(_)
@@ -48,12 +50,14 @@ impl SlowRequests {
             {
                 error.append(format_args!("; it has mostly waited for {}", times().longest()));
             }
+
             if self.served_since.is_none()
                 && needs_quorum(&pending.request)
                 && !matches!(response, Response::Failed(_))
             {
                 self.served_since = Some(now);
             }
+
             if SlowCallLog::is_slow(now, self.threshold, &pending.response) {
                 let times = match &pending.request {
                     Request::Values { .. } => times().outside_the_log(WaitStage::Disk),

@@ -7,7 +7,7 @@ use super::disk_io::{
     AMPLE_MARGINS, SharedWal, Staging, snapshot_file, snapshot_head, snapshot_sections,
 };
 use crate::cluster::envelope::MAX_FETCHED_RECORDS;
-use crate::cluster::io::{Input, Output, RecordsRead, SnapshotFile};
+use crate::cluster::io::{Input, Output, RecordsRead, ReplicaInput, SnapshotFile, SnapshotInput};
 use crate::cluster::members::{MemberInput, MemberPlan};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
@@ -18,19 +18,19 @@ use crate::storage::{
     encode_records, skip_lists,
 };
 
-/// Older snapshots are never removed early to free less than this.
+/// The lower bound of `max_old_bytes`: no older snapshot is removed early to free fewer bytes.
 const MIN_OLD_BYTES: u64 = 1 << 20;
 
-/// The snapshots of a node, and the one that it is receiving.
+/// Runs the jobs of the snapshot thread. It owns the state of the snapshot that is being received.
 pub struct SnapshotWorker {
     snapshots: SnapshotStore,
     staging: Staging,
     wal: SharedWal,
     dirs: LockedDirs,
     name: String,
-    /// The memory for values.
+    /// The number of bytes that values may take in memory.
     value_budget: u64,
-    /// The size of the records that only older snapshots may keep on the disk.
+    /// The maximum size of the history files that only older snapshots need.
     max_old_bytes: u64,
     /// The space that the disk keeps free in addition to that for the next snapshot.
     margin_bytes: u64,
@@ -82,11 +82,11 @@ impl SnapshotWorker {
             Output::TakeSnapshot(snapshot) => Ok(self.take_snapshot(*snapshot, &should_stop)),
             Output::ReadChunk { to, transfer, index, offset, len } => {
                 Ok(Some(match self.snapshots.read_at(index, offset, len as usize) {
-                    Ok(bytes) => Input::ChunkRead { to, transfer, offset, bytes },
+                    Ok(bytes) => SnapshotInput::ChunkRead { to, transfer, offset, bytes }.into(),
                     Err(error) => {
                         // After this report, the leader sends a newer snapshot.
                         tracing::debug!(%error, "a snapshot was deleted while it was being sent");
-                        Input::ChunkLost { to, transfer }
+                        SnapshotInput::ChunkLost { to, transfer }.into()
                     }
                 }))
             }
@@ -101,9 +101,10 @@ impl SnapshotWorker {
             Output::Scrub { files, step } => {
                 self.snapshots.scrub(&*files, step);
                 drop(files);
-                // A reader may have used a file when it became unused.
+                // A file that was being read when the last snapshot stopped listing it is still on
+                // the disk. Remove such files now.
                 self.snapshots.remove_unused(u64::MAX);
-                Ok(Some(Input::Scrubbed))
+                Ok(Some(Input::Replica(ReplicaInput::Scrubbed)))
             }
             Output::RemoveUnused => {
                 self.remove_old(false);
@@ -129,7 +130,7 @@ impl SnapshotWorker {
                 Ok(Some(MemberInput::Marked.into()))
             }
             Output::ForgetHealing => {
-                // The next boot tries again.
+                // If this fails, the next boot tries again.
                 if let Err(error) = self.dirs.set_healed(false) {
                     tracing::debug!(%error, "cannot remove the mark of the last healing");
                 }
@@ -158,10 +159,17 @@ impl SnapshotWorker {
             Err(error) => return Ok(MemberInput::Created(Err(error)).into()),
         };
         let mut wal = self.wal.lock();
-        drop((wal.take(), self.staging.lock().take(), self.catch_up.take()));
-        // If the new files are complete, a retry would replace the files that were set aside.
+        // Close the files of the former member.
+        *wal = None;
+        *self.staging.lock() = None;
+        self.catch_up = None;
+
+        // A failed creation may be repeated only while the new files are incomplete. Otherwise the
+        // retry would set them aside, and so replace the files of the former member.
         let may_repeat = || match self.dirs.identity() {
-            Ok(found) => found.is_none_or(|it| it.owner.incarnation != plan.identity.incarnation),
+            Ok(found) => {
+                found.is_none_or(|found| found.owner.incarnation != plan.identity.incarnation)
+            }
             Err(error) => error.is_corrupt(),
         };
         match create_member(&self.dirs, &self.name, plan, state.as_ref(), self.value_budget) {
@@ -181,26 +189,32 @@ impl SnapshotWorker {
         snapshot: StateSnapshot,
         should_stop: &dyn Fn() -> bool,
     ) -> Option<Input> {
-        // The member has continued without the transfer that these records were for.
+        // The member has caught up without the interrupted transfer, so discard its records.
         self.catch_up = None;
         self.dirs.format().raise(snapshot.format());
         let pause = || if should_stop() { Err(Error::closed()) } else { Ok(()) };
         let header = snapshot_head(&snapshot);
         let head = snapshot.head_sections();
         let list = RecordList::new(snapshot.history());
-        let saved =
-            self.snapshots.history().save(snapshot.into_history(), &pause).and_then(|files| {
-                Ok((self.snapshots.write(&header, list.sections(&files).chain(head))?, files))
-            });
+        let saved = self.snapshots.history().save(snapshot.into_history(), &pause);
+        let saved = saved.and_then(|files| {
+            let info = self.snapshots.write(&header, list.sections(&files).chain(head))?;
+            Ok((info, files))
+        });
         self.remove_old(saved.as_ref().is_err_and(Error::is_disk_full));
         match saved {
-            Ok((info, files)) => Some(Input::SnapshotTaken {
-                file: Box::new(snapshot_file(info)),
-                files: Arc::new(files),
-                oldest_retained: self.snapshots.oldest_index().unwrap_or_default(),
-            }),
+            Ok((info, files)) => Some(
+                SnapshotInput::Taken {
+                    file: Box::new(snapshot_file(info)),
+                    files: Arc::new(files),
+                    oldest_retained: self.snapshots.oldest_index().unwrap_or_default(),
+                }
+                .into(),
+            ),
             Err(error) if error.is_closed() => None,
-            Err(error) => Some(Input::SnapshotFailed { received: None, reason: error.to_string() }),
+            Err(error) => {
+                Some(SnapshotInput::Failed { received: None, reason: error.to_string() }.into())
+            }
         }
     }
 
@@ -213,6 +227,7 @@ impl SnapshotWorker {
         self.snapshots.remove_unused(self.max_old_bytes);
     }
 
+    /// Starts or resumes receiving a snapshot file, and reports how many bytes are already stored.
     fn stage(&mut self, file: SnapshotFile) -> Input {
         let SnapshotFile { metadata, file_bytes, hash, .. } = file;
         self.received_bytes = self.received_bytes.max(file_bytes);
@@ -225,7 +240,7 @@ impl SnapshotWorker {
             Ok(stage) => {
                 let stored_bytes = stage.received_bytes();
                 *slot = Some(stage);
-                Input::Staged { hash, stored_bytes }
+                SnapshotInput::Staged { hash, stored_bytes }.into()
             }
             Err(error) => self.receive_failed(&error, hash),
         }
@@ -240,10 +255,12 @@ impl SnapshotWorker {
             && let Err(error) = stage.write(offset, bytes)
         {
             // Remove the incomplete file, because the log may need its space on the disk.
-            slot.take().into_iter().for_each(IncomingSnapshot::discard);
+            if let Some(stage) = slot.take() {
+                stage.discard();
+            }
             return Some(self.receive_failed(&error, hash));
         }
-        Some(Input::Staged { hash, stored_bytes: stage.received_bytes() })
+        Some(SnapshotInput::Staged { hash, stored_bytes: stage.received_bytes() }.into())
     }
 
     /// Verifies the received file, and starts to collect the records that it lists.
@@ -259,18 +276,21 @@ impl SnapshotWorker {
     fn stage_records(&mut self, hash: u64, records: &[u8]) -> Input {
         self.continue_stage(hash, |worker, _| {
             let mut catch_up = worker.catch_up.take().ok_or_else(stage_missing)?;
-            // The member needs room to receive a smaller state after a deletion.
+            // Keep half of the margin free, so that the member can still receive a smaller state
+            // after keys were deleted.
             let needed = records.len() as u64 + worker.margin_bytes / 2;
             if catch_up.enlarges_state() && worker.snapshots.history().free_bytes() < needed {
                 return Err(Error::full_disk("the disk is nearly full"));
             }
             match catch_up.add(records) {
                 Err(error) if error.is_invalid() => {
-                    // The next snapshot of the leader lists only records that it has.
+                    // Keep the records received so far for the next snapshot of the leader, which
+                    // lists only records that the leader has.
                     worker.catch_up = Some(catch_up);
                     Err(error)
                 }
-                result => result.map(|()| catch_up),
+                Err(error) => Err(error),
+                Ok(()) => Ok(catch_up),
             }
         })
     }
@@ -292,16 +312,18 @@ impl SnapshotWorker {
                 return self.decode(stage, catch_up);
             }
             self.catch_up = Some(catch_up);
-            Ok(Input::RecordsWanted { hash, positions })
+            Ok(SnapshotInput::RecordsWanted { hash, positions }.into())
         });
         report.unwrap_or_else(|error| {
             // After a failed sync, the file must not be used again.
-            slot.take().into_iter().for_each(IncomingSnapshot::discard);
+            if let Some(stage) = slot.take() {
+                stage.discard();
+            }
             self.snapshots.remove_unused(u64::MAX);
             if error.is_io() || error.is_disk_full() {
                 return self.receive_failed(&error, hash);
             }
-            Input::StageFailed { hash, reason: error.to_string() }
+            SnapshotInput::StageFailed { hash, reason: error.to_string() }.into()
         })
     }
 
@@ -313,10 +335,12 @@ impl SnapshotWorker {
             let advice = self.set_aside_advice();
             reason += &format!(": the snapshot needs about {needed} bytes on this disk{advice}");
         }
-        Input::SnapshotFailed { received: Some(hash), reason }
+        SnapshotInput::Failed { received: Some(hash), reason }.into()
     }
 
-    /// Names the files that were set aside. They may be the last good copy, so a person decides.
+    /// Returns the advice to delete the files that were set aside, or an empty text without any.
+    ///
+    /// These files may be the last good copy of the data, so only an operator may delete them.
     fn set_aside_advice(&self) -> String {
         let (files, bytes) = self.dirs.set_aside_files();
         if files.is_empty() {
@@ -329,7 +353,10 @@ impl SnapshotWorker {
         )
     }
 
-    /// Restores the received state, and replaces the staged file by one that lists the own files.
+    /// Restores the received state.
+    ///
+    /// The staged file lists the history files of the sender, so this replaces it with a snapshot
+    /// that lists the history files of this member.
     fn decode(&mut self, stage: &mut IncomingSnapshot, catch_up: CatchUp) -> Result<Input> {
         let restored = catch_up.finish(self.value_budget).and_then(|mvcc| {
             let (header, sections) = stage.open_sections()?;
@@ -339,11 +366,12 @@ impl SnapshotWorker {
         let machine = Box::new(restored?);
         let files = machine.mvcc().files().expect("the store was restored from files");
         let info = stage.replace(snapshot_sections(&*files, &machine.snapshot()))?;
-        Ok(Input::StageReady {
+        Ok(SnapshotInput::StageReady {
             hash: stage.id().hash,
             file: Box::new(snapshot_file(info)),
             machine,
-        })
+        }
+        .into())
     }
 }
 
@@ -351,7 +379,7 @@ fn read_records(read: RecordsRead) -> Input {
     let RecordsRead { to, request, positions, files, reader, max_bytes } = read;
     let positions: Vec<_> = positions.iter().collect();
     let records = encode_records(files.as_deref(), &reader, &positions, max_bytes);
-    Input::RecordsRead { to, request, records }
+    SnapshotInput::RecordsRead { to, request, records }.into()
 }
 
 fn stage_missing() -> Error {

@@ -10,6 +10,12 @@
 //! A write that costs [`STEP_COST`] is *large*, and can postpone all changes while the members
 //! apply it. A member has at most one large write in flight. After it, and after an unfinished
 //! command of any member, large writes wait as long as that command took.
+//!
+//! A limit on the size of requests is not enough: a transaction of 300 bytes can copy 14 MB. The
+//! queue is at the member that was called, because only that member can still reorder a write. A
+//! queue at the leader would see all callers, but followers would repeat the writes that wait
+//! there, and a new leader would start without it. A rate limit would need a setting that fits the
+//! machines, and would slow down a client that is alone.
 
 use std::time::Duration;
 
@@ -20,8 +26,7 @@ use crate::base::send_window::SendWindow;
 use crate::base::time::Instant;
 use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::Deadlines;
-use crate::requests::{Limits, Request, Response, quota};
+use crate::requests::{Deadlines, Limits, Request, Response, quota};
 use crate::state_machine::{Command, STEP_COST, StateMachine, decode_unstamped, write_cost};
 
 /// The cost up to which a write is small, like the release of a lock.
@@ -33,10 +38,12 @@ const MAX_RENEWAL_BYTES: usize = 256 << 10;
 /// The size of each window after a quiet time, or with slow disks or links.
 const MIN_WINDOW_COST: usize = 64 << 10;
 
-/// A window is at most the quota divided by this, so the writes in flight leave its reserves.
+/// A window is at most the quota divided by this number. The writes in flight can exceed the quota,
+/// and this limit keeps them from using up the reserves above it (`requests/quota.rs`).
 const QUOTA_DIVISOR: u64 = 64;
 
-/// The longest pause after one command, which may have waited for a leader.
+/// The longest pause after a large command. The pause is as long as the command took, and that time
+/// can include a long wait for a leader.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
 
 /// The writes that wait, and the cost of those in flight. See the module documentation.
@@ -45,7 +52,7 @@ pub(super) struct WriteQueue {
     small: WindowedQueue,
     medium: WindowedQueue,
     large: FairQueue,
-    /// Whether the core has a large write.
+    /// Whether a large write is in flight: the core has received it, and has not responded yet.
     has_sent_large: bool,
     /// The writes that were refused or have expired, with their errors.
     pub(super) failed: Vec<(PendingRequest, Error)>,
@@ -97,15 +104,14 @@ impl WriteQueue {
         }
     }
 
-    /// Returns a request if the core may have it at once. Otherwise queues or refuses it.
+    /// Returns `request` if it may go to the core at once. Otherwise queues or refuses it.
     pub(super) fn admit(
         &mut self,
         mut request: PendingRequest,
         machine: &StateMachine,
     ) -> Option<PendingRequest> {
-        if !estimate(&mut request, machine) {
-            return Some(request);
-        }
+        let Some(cost) = estimate_cost(&request.request, machine) else { return Some(request) };
+        request.cost = cost;
         if let Some(queue) = self.windowed(request.cost)
             && queue.has_room()
             && queue.waiting.len() == 0
@@ -113,6 +119,7 @@ impl WriteQueue {
             queue.window.on_sent(request.cost);
             return Some(request);
         }
+
         let flow =
             FlowId { share: request.share.clone(), is_release: is_release(&request.request) };
         let own = self.waiting(request.cost).backlog_of(&flow);
@@ -128,7 +135,7 @@ impl WriteQueue {
         None
     }
 
-    /// Returns the queue for a write of this cost, or `None` for a large one.
+    /// Returns the queue and the window for a write of this cost, or `None` for a large write.
     fn windowed(&mut self, cost: usize) -> Option<&mut WindowedQueue> {
         match cost {
             ..=SMALL_WRITE_BYTES => Some(&mut self.small),
@@ -179,8 +186,10 @@ impl WriteQueue {
                 let mut queues = [&mut self.small, &mut self.medium].into_iter();
                 queues.find(|queue| queue.due().is_some())?.waiting.pop()?
             };
-            // The state has changed while the write has waited.
-            estimate(&mut request, machine);
+            // The cost depends on the state, which may have changed while the write has waited.
+            if let Some(cost) = estimate_cost(&request.request, machine) {
+                request.cost = cost;
+            }
             if let Err(error) = self.check_quota(&request, machine) {
                 self.failed.push((request, error));
                 continue;
@@ -188,6 +197,7 @@ impl WriteQueue {
             match self.windowed(request.cost) {
                 Some(queue) if queue.has_room() => queue.window.on_sent(request.cost),
                 None if is_large => self.has_sent_large = true,
+                // With its new cost, the write belongs to another queue, and must wait there.
                 _ => {
                     self.waiting(request.cost).push(request, flow);
                     continue;
@@ -199,28 +209,30 @@ impl WriteQueue {
 
     /// Fails if earlier writes have taken the space of a write that has waited.
     fn check_quota(&self, request: &PendingRequest, machine: &StateMachine) -> Result<()> {
-        let (mvcc, Request::Write(payload)) = (machine.mvcc(), &request.request) else {
-            return Ok(());
-        };
+        let Request::Write(payload) = &request.request else { return Ok(()) };
+        let mvcc = machine.mvcc();
         // Far below the quota, the write need not be decoded.
         let free = self.limits.quota_bytes.saturating_sub(mvcc.live_bytes() + mvcc.history_bytes());
         if free > request.cost.saturating_add(STEP_COST) as u64 {
             return Ok(());
         }
-        let check = |command| quota::check(&self.limits, &machine.reader(), &command);
-        decode_unstamped(payload).map_or(Ok(()), check)
+        let Some(command) = decode_unstamped(payload) else { return Ok(()) };
+        quota::check(&self.limits, &machine.reader(), &command)
     }
 
     /// Records that the core has responded to a request.
     pub(super) fn on_response(&mut self, request: &PendingRequest, response: &Response) {
-        let Some(queue) = self.windowed(request.cost) else { return self.has_sent_large = false };
+        let Some(queue) = self.windowed(request.cost) else {
+            self.has_sent_large = false;
+            return;
+        };
         match response {
             Response::Applied(_) => queue.window.on_delivered(request.cost),
             _ => queue.window.on_failed(request.cost),
         }
     }
 
-    /// Measures how long large commands take. Runs after each iteration.
+    /// Measures how long large commands take. Runs at the end of each iteration.
     pub(super) fn observe(&mut self, now: Instant, machine: &StateMachine) {
         if self.has_sent_large || machine.unfinished_since().is_some() {
             self.busy_since.get_or_insert(now);
@@ -229,7 +241,7 @@ impl WriteQueue {
         }
     }
 
-    /// Fails the writes whose deadline has passed. Runs before each iteration.
+    /// Fails the writes whose deadline has passed. Runs before an iteration takes requests.
     pub(super) fn expire(&mut self, now: Instant, core: &Core) {
         for queue in [&mut self.small, &mut self.medium] {
             queue.window.advance(now, self.limits.election_timeout);
@@ -237,6 +249,7 @@ impl WriteQueue {
         if !self.deadlines.start_expiry(now) || self.len() == 0 {
             return;
         }
+
         let reason = match core.outage() {
             Some((_, reason)) => format!("in an outage: {reason}"),
             None => "while it waited for other writes".to_owned(),
@@ -247,7 +260,9 @@ impl WriteQueue {
                 self.expired += 1;
                 self.failed.push((request, Error::new(ErrorKind::Timeout, &*text)));
             }
-            queue.iter().for_each(|request| self.deadlines.add(request.deadline()));
+            for request in queue.iter() {
+                self.deadlines.add(request.deadline());
+            }
         }
     }
 
@@ -269,7 +284,7 @@ impl WriteQueue {
         self.all().into_iter().map(FairQueue::len).sum()
     }
 
-    /// Returns when the next large write may leave, if one waits and that is known.
+    /// Returns when the next large write may leave, unless none waits or a command is running.
     fn large_due(&self) -> Option<Instant> {
         let is_busy = self.has_sent_large || self.busy_since.is_some();
         let next = self.large.peek().filter(|_| !is_busy)?;
@@ -277,14 +292,13 @@ impl WriteQueue {
     }
 }
 
-/// Sets the cost of a write. Returns false for a request that never waits.
-fn estimate(request: &mut PendingRequest, machine: &StateMachine) -> bool {
-    let Request::Write(payload) = &request.request else { return false };
+/// Returns the cost of a write, or `None` for a request that never waits.
+fn estimate_cost(request: &Request, machine: &StateMachine) -> Option<usize> {
+    let Request::Write(payload) = request else { return None };
     if Command::encoded_keeps_leases(payload) && payload.len() <= MAX_RENEWAL_BYTES {
-        return false;
+        return None;
     }
-    request.cost = write_cost(payload, machine);
-    true
+    Some(write_cost(payload, machine))
 }
 
 /// Returns whether a request only gives up a lease, a lock or a claim.

@@ -13,11 +13,14 @@ const C: NodeId = NodeId::new(3);
 const MAX_BYTES: usize = 1 << 20;
 
 /// A node that calls a function with each envelope.
-struct TestNode<F>(F, NodeId);
+struct TestNode<F> {
+    on_envelope: F,
+    id: NodeId,
+}
 
 impl<F: Fn(NodeId, Bytes) + Send + Sync> EnvelopeReceiver for TestNode<F> {
     fn deliver(&self, from: NodeId, envelope: Bytes) -> Result<()> {
-        (self.0)(from, envelope);
+        (self.on_envelope)(from, envelope);
         Ok(())
     }
 
@@ -31,13 +34,13 @@ impl<F: Fn(NodeId, Bytes) + Send + Sync> EnvelopeReceiver for TestNode<F> {
     }
 
     fn report_nodes(&self, address: &str, nodes: usize) {
-        (self.0)(NodeId::default(), format!("{address} has {nodes} nodes").into());
+        (self.on_envelope)(NodeId::default(), format!("{address} has {nodes} nodes").into());
     }
 
     fn report_rejection(&self, _: &str, _: &str) {}
 
     fn address(&self) -> String {
-        format!("host:{}", self.1)
+        format!("host:{}", self.id)
     }
 }
 
@@ -47,7 +50,7 @@ fn start(
     id: NodeId,
     deliver: impl Fn(NodeId, Bytes) + Send + Sync + 'static,
 ) -> Arc<dyn EnvelopeReceiver> {
-    let node: Arc<dyn EnvelopeReceiver> = Arc::new(TestNode(deliver, id));
+    let node: Arc<dyn EnvelopeReceiver> = Arc::new(TestNode { on_envelope: deliver, id });
     let ids = Arc::new(SharedIds::default());
     ids.set(ClusterId::new(1), id);
     endpoint.start(Inbox {
@@ -99,7 +102,7 @@ impl TestNetwork {
     }
 }
 
-/// Returns faults in which `change` differs from a link that works.
+/// Returns the faults that `change` sets on a link without faults.
 fn faults(change: impl FnOnce(&mut LinkFaults)) -> LinkFaults {
     let mut faults = LinkFaults::default();
     change(&mut faults);
@@ -122,8 +125,8 @@ fn an_envelope_arrives_before_send_returns() {
 #[test]
 fn a_message_reaches_the_node_at_its_address_unless_the_link_is_cut() {
     let nodes = TestNetwork::new();
-    nodes.network.set_faults(A, B, faults(|it| it.drop_every = 1));
-    nodes.network.set_faults(A, C, faults(|it| it.is_cut = true));
+    nodes.network.set_faults(A, B, faults(|link| link.drop_every = 1));
+    nodes.network.set_faults(A, C, faults(|link| link.is_cut = true));
     for address in ["host:2", "host:3", "host:4"] {
         nodes.endpoints[0].send_to(address, Bytes::from_static(b"x"));
     }
@@ -139,7 +142,7 @@ fn a_node_may_send_and_cut_within_deliver() {
     let inside = Arc::clone(&endpoint);
     let _node = start(&endpoint, B, move |from, envelope| {
         inside.send(from, Lane::Urgent, envelope);
-        network.set_faults(from, B, faults(|it| it.is_cut = true));
+        network.set_faults(from, B, faults(|link| link.is_cut = true));
     });
     nodes.send(A, B, &["x", "lost"]);
     assert_eq!(nodes.received(), ["1: x"]);
@@ -224,7 +227,7 @@ fn a_cut_has_a_direction_and_isolation_has_both() {
         }
         nodes.received()
     };
-    nodes.network.set_faults(A, B, faults(|it| it.is_cut = true));
+    nodes.network.set_faults(A, B, faults(|link| link.is_cut = true));
     assert_eq!(send_all(), ["1: x", "2: x", "3: x", "3: x", "1: x"]);
     nodes.network.heal_all();
     nodes.network.isolate(B);
@@ -262,7 +265,7 @@ fn delayed_envelopes_arrive_in_order_on_the_delay_thread() {
         let thread = std::thread::current().name().unwrap_or_default().to_owned();
         sender.send((envelope, thread)).unwrap();
     });
-    nodes.network.set_faults(A, B, faults(|it| it.delay = Duration::from_millis(2)));
+    nodes.network.set_faults(A, B, faults(|link| link.delay = Duration::from_millis(2)));
     let envelopes = ["a", "b", "c", "d", "e"];
     nodes.send(A, B, &envelopes);
     for envelope in envelopes {
@@ -296,7 +299,7 @@ fn a_delayed_envelope_on_a_cut_link_is_dropped() {
 #[test]
 fn the_memory_for_delayed_envelopes_is_limited() {
     let nodes = TestNetwork::new();
-    nodes.network.set_faults(A, B, faults(|it| it.delay = Duration::MAX));
+    nodes.network.set_faults(A, B, faults(|link| link.delay = Duration::MAX));
     let envelope = Bytes::from(vec![0; MAX_BYTES]);
     for _ in 0..70 {
         nodes.endpoints[0].send(B, Lane::Bulk, envelope.clone());
@@ -308,7 +311,7 @@ fn the_memory_for_delayed_envelopes_is_limited() {
 #[test]
 fn the_delay_thread_ends_with_the_network() {
     let nodes = TestNetwork::new();
-    nodes.network.set_faults(A, B, faults(|it| it.delay = Duration::MAX));
+    nodes.network.set_faults(A, B, faults(|link| link.delay = Duration::MAX));
     nodes.send(A, B, &["never"]);
     let routes = Arc::downgrade(&nodes.network.routes);
     drop(nodes);

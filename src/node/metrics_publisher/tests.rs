@@ -13,8 +13,7 @@ use crate::api::Store;
 use crate::client::metrics_publisher::{CLIENTS, CLIENTS_DESCRIPTION, ClientGauge};
 use crate::config::Config;
 use crate::node::{LocalNetwork, Node};
-use crate::requests::ConnectionState;
-use crate::requests::{Backend, LocalData};
+use crate::requests::{Backend, ConnectionState, LocalData};
 
 const PAGE: &str = include_str!("../../../docs/reference/metrics.md");
 
@@ -133,7 +132,8 @@ fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
 fn a_client_counts_in_the_gauge_of_its_state() {
     let recorder = TextRecorder::default();
     let counts = || {
-        let series = ["connected", "refused"].map(|it| format!("{CLIENTS}{{state=\"{it}\"}}"));
+        let series =
+            ["connected", "refused"].map(|state| format!("{CLIENTS}{{state=\"{state}\"}}"));
         series.map(|name| value(&recorder.render(), &name).to_owned())
     };
     metrics::with_local_recorder(&recorder, || {

@@ -7,14 +7,14 @@
 //! leader accepts the request. In addition, the deadline is a little earlier than the TTL allows
 //! ([`margin`]), because two clocks never run at exactly the same rate.
 //!
-//! Invariants of a [`ManagedLease`], which is a lease that its node renews in the background:
+//! Invariants of a [`ManagedLease`], which is a lease that the agent renews in the background:
 //! - Its deadline never moves back while the lease is held. An ended lease stays ended: after one
 //!   thread has seen its end, no other thread sees it as held. If the lease ends early, its
 //!   deadline becomes the time of its end, so that no caller relies on it afterwards.
 //! - The code that ends the lease wakes all tasks that wait for its end, with no lock held.
 //!
-//! The agent decides when to renew a lease, with its own timers
-//! (`requests/leases/renewals.rs`).
+//! Holders and the agent share the types of this file across threads. The agent decides when to
+//! renew a lease, with its own timers (`renewals.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,11 +50,13 @@ pub fn deadline(requested_at: Instant, ttl: Duration) -> Instant {
 /// A request to manage a lease, which means to renew it in the background.
 #[derive(Debug, Default)]
 pub struct LeaseOpening {
-    /// The encoded command that grants a new lease, or that renews only the lease `adopted`.
+    /// The encoded command that grants a new lease, or that renews the lease `adopted`.
     pub payload: BytesMut,
+    /// The existing lease to manage, or `None` if the command grants a new lease.
     pub adopted: Option<LeaseId>,
-    /// The scope of a new lease, and whether it is tied to this process.
+    /// The scope of a new lease.
     pub scope: Bytes,
+    /// Whether a new lease is tied to this process.
     pub is_tied: bool,
 }
 
@@ -92,7 +94,7 @@ pub struct ManagedLeaseId {
     /// The log index of the grant. It is part of the identity, because the ID of an expired lease
     /// may be granted again.
     pub grant_index: Index,
-    /// A number that is unique on the node. It distinguishes the holders of the same lease.
+    /// A number that is unique within the agent. It distinguishes the holders of the same lease.
     pub number: u64,
 }
 
@@ -103,7 +105,7 @@ impl ManagedLeaseId {
     }
 }
 
-/// A lease that its node renews in the background. The node and the holders share it.
+/// A lease that the agent renews in the background. The agent and the holders share it.
 #[derive(Debug)]
 pub struct ManagedLease {
     id: ManagedLeaseId,
@@ -122,12 +124,12 @@ pub struct ManagedLease {
     pub releases: Arc<LeaseReleases>,
 }
 
-/// The reports of callers to their node: released leases, and keys to delete.
+/// The reports of callers to the agent: released leases, and keys to delete.
 ///
 /// A released lease may be reported twice.
 #[derive(Debug, Default)]
 pub struct LeaseReleases {
-    /// Whether the node is closing, and has ended all managed leases.
+    /// Whether the backend is closing, and has ended all managed leases.
     is_closed: AtomicBool,
     /// Whether `releases` has entries. Can be read without locking `releases`.
     has_releases: AtomicBool,
@@ -154,7 +156,7 @@ pub const MAX_PENDING_DELETIONS: usize = 1 << 16;
 /// [`MAX_PENDING_DELETIONS`] alone would allow 60 GB.
 pub const MAX_PENDING_DELETION_BYTES: usize = 64 << 20;
 
-/// A deletion that a holder could not complete and that its node executes instead.
+/// A deletion that a holder could not complete and that the agent executes instead.
 ///
 /// It deletes a key that is attached to a lease and has no holder any more.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -171,17 +173,17 @@ pub struct PendingDeletion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRelease {
     pub id: ManagedLeaseId,
-    /// Whether the node must revoke the lease, because the holder has not requested that itself.
+    /// Whether the agent must revoke the lease, because the holder has not requested that itself.
     pub revoke: bool,
 }
 
-/// Returns the error for sessions of a node that is closing.
+/// Returns the error for sessions of a backend that is closing.
 pub fn closing_error() -> Error {
     Error::new(ErrorKind::Closed, "the node is closing")
 }
 
 impl LeaseReleases {
-    /// Records that the node is closing. It manages no leases from now on.
+    /// Records that the backend is closing. It manages no leases from now on.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
     }
@@ -190,11 +192,12 @@ impl LeaseReleases {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    /// Returns a number of at least `least` that it has not returned before, for unique names.
+    /// Returns a number for a unique name: at least `least`, and higher than all earlier results.
     pub fn unique_number(&self, least: u64) -> u64 {
         let next = |last: u64| last.saturating_add(1).max(least);
         let update = |last| Some(next(last));
         let last = self.last_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
+        // `update` never returns `None`, and both variants contain the previous number.
         next(last.unwrap_or_else(|last| last))
     }
 
@@ -213,7 +216,7 @@ impl LeaseReleases {
         std::mem::take(&mut *releases)
     }
 
-    /// Makes the node delete a key, at its next tick or later.
+    /// Makes the agent delete a key, at its next tick or later.
     pub fn delete_later(&self, pending: PendingDeletion) {
         let encoded = pending.command.encode().freeze();
         let bytes = encoded.len();
@@ -226,7 +229,7 @@ impl LeaseReleases {
         self.has_deletions.store(true, Ordering::SeqCst);
     }
 
-    /// Fails if too many deletions are pending on the node.
+    /// Fails if too many deletions are pending.
     ///
     /// Call this before creating a key that may have to be deleted later.
     pub fn check_pending_deletions(&self) -> Result<()> {
@@ -264,7 +267,8 @@ impl LeaseReleases {
         assert!(pending_count > 0 && pending_bytes >= bytes, "a deletion is finished only once");
     }
 
-    /// Returns the number of releases that the node has not processed, and of unfinished deletions.
+    /// Returns the number of releases that the agent has not processed, and of unfinished
+    /// deletions.
     #[cfg(any(test, feature = "internals"))]
     pub fn sizes(&self) -> (usize, usize) {
         (self.releases.lock().len(), self.pending_count.load(Ordering::SeqCst))
@@ -326,12 +330,16 @@ impl ManagedLease {
         deadline: Instant,
         releases: &Arc<LeaseReleases>,
     ) -> Self {
-        let deadline = AtomicU64::new(deadline_nanos(deadline));
-        let stalled_at = AtomicU64::new(u64::MAX);
-        let releases = Arc::clone(releases);
-        let wakers = Arc::default();
-        let is_tied = false;
-        Self { id, scope, ttl, is_tied, deadline, stalled_at, wakers, releases }
+        Self {
+            id,
+            scope,
+            ttl,
+            is_tied: false,
+            deadline: AtomicU64::new(deadline_nanos(deadline)),
+            stalled_at: AtomicU64::new(u64::MAX),
+            wakers: Arc::default(),
+            releases: Arc::clone(releases),
+        }
     }
 
     pub fn lease(&self) -> LeaseId {
@@ -350,12 +358,12 @@ impl ManagedLease {
         self.ttl
     }
 
-    /// Returns the deadline by the node's clock. If the lease has ended, this is when it ended.
+    /// Returns the deadline by the backend's clock. If the lease has ended, this is when it ended.
     pub fn deadline(&self) -> Instant {
         Instant::from_nanos(self.deadline.load(Ordering::SeqCst) & !ENDED)
     }
 
-    /// Returns whether the lease has ended because its node is closing.
+    /// Returns whether the lease has ended because its backend is closing.
     pub fn is_closed(&self) -> bool {
         self.releases.is_closed()
     }
@@ -406,13 +414,13 @@ impl ManagedLease {
         let _ = self.deadline.fetch_update(Ordering::SeqCst, Ordering::SeqCst, ended);
     }
 
-    /// Ends the lease for its holder, and tells the node to stop renewing it.
+    /// Ends the lease for its holder, and tells the agent to stop renewing it.
     pub fn release(&self, now: Instant) {
         self.end(now);
         self.releases.push(LeaseRelease { id: self.id, revoke: false });
     }
 
-    /// Makes the node revoke an [ended](ManagedLease::end) lease at its next tick.
+    /// Makes the agent revoke an [ended](ManagedLease::end) lease at its next tick.
     pub fn revoke_later(&self) {
         self.releases.push(LeaseRelease { id: self.id, revoke: true });
     }

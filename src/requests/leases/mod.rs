@@ -1,13 +1,14 @@
 //! What the agent does for leases: keep-alives, managed leases, and cleaning up after holders.
 //!
-//! `managed_leases.rs` contains the timers of the leases that the agent renews for their holders,
-//! and `pending_deletions.rs` the keys that those holders failed to delete.
+//! A *managed* lease is one that the agent renews in the background for its holder. `managed.rs`
+//! contains the holder's side of such a lease, `renewals.rs` the agent's timers for it, and
+//! `pending_deletions.rs` the keys that holders failed to delete.
 //!
 //! One log entry renews all leases that wait at the same time:
 //!
 //! ```text
 //!   caller ─── keep 7 ────┐
-//!   caller ─── keep 9 ────┤  waiting ──► renew 7, 9, 4 ──► one write of this node
+//!   caller ─── keep 9 ────┤  waiting ──► renew 7, 9, 4 ──► one write of the agent
 //!   managed lease 4 due ──┘                                 │
 //!                                                           ▼ applied here: 5000, none, 3000
 //!   one result for each: 5000, not found, 3000 ◄────────────┘
@@ -29,10 +30,9 @@ use super::{AgentContext, AgentEvent, PendingWrites, RequestId, WriteOwner};
 use crate::base::ids::{Index, LeaseId};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind};
-use crate::requests::Response;
 use crate::requests::{
     LeaseOpened, LeaseOpening, LeaseRelease, LeaseReleases, ManagedLease, PendingDeletion,
-    UnclaimedLease, closing_error,
+    Response, UnclaimedLease, closing_error,
 };
 use crate::state_machine::lease::LeaseTerms;
 use crate::state_machine::{Command, CommandResponse, MAX_RENEWALS, Rejection};
@@ -44,7 +44,8 @@ pub enum LeaseWrite {
     Renewals(Vec<u64>),
     /// Deletes a key that has no holder any more. Contains the encoded command.
     Deletion(Bytes),
-    /// Grants a lease to manage, or renews an adopted one. The payload of `opening` is taken.
+    /// Grants a lease to manage, or renews an adopted one. The payload of `opening` is empty,
+    /// because the pending write has it.
     Opening { caller: RequestId, requested_at: Instant, opening: Box<LeaseOpening> },
 }
 
@@ -59,10 +60,11 @@ enum RenewalOwner {
 /// A request to reset the remaining time of a lease to its TTL.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseRenewal {
-    /// With the index of its grant, or 0 for any.
-    lease: (LeaseId, Index),
+    lease: LeaseId,
+    /// The log index at which the lease was granted, or 0 to renew any lease with this ID.
+    grant_index: Index,
     owner: RenewalOwner,
-    /// The time of the request, before any message for it left this node.
+    /// The time of the request, before any message for it left this backend.
     requested_at: Instant,
     deadline: Instant,
 }
@@ -123,19 +125,20 @@ impl LeaseAgent {
         lease: LeaseId,
         deadline: Instant,
     ) {
-        self.renew(cx, RenewalOwner::Caller(request_id), (lease, Index::default()), deadline);
+        self.renew(cx, RenewalOwner::Caller(request_id), lease, Index::default(), deadline);
     }
 
     fn renew(
         &mut self,
         cx: &mut impl AgentContext,
         owner: RenewalOwner,
-        lease: (LeaseId, Index),
+        lease: LeaseId,
+        grant_index: Index,
         deadline: Instant,
     ) {
         cx.add_deadline(deadline);
         self.last_renewal += 1;
-        let renewal = LeaseRenewal { lease, owner, requested_at: cx.now(), deadline };
+        let renewal = LeaseRenewal { lease, grant_index, owner, requested_at: cx.now(), deadline };
         self.renewals.insert(self.last_renewal, renewal);
     }
 
@@ -150,15 +153,17 @@ impl LeaseAgent {
     ) {
         self.process_releases(cx, writes);
         if self.releases.is_closed() {
-            return cx.respond(request_id, Response::Failed(closing_error()));
+            cx.respond(request_id, Response::Failed(closing_error()));
+            return;
         }
         if !self.managed.reserve_slot() {
             let text = format!(
                 "too many managed leases on this node or client (limit {MAX_MANAGED_LEASES})"
             );
-            return cx
-                .respond(request_id, Response::Failed(Error::new(ErrorKind::Overloaded, text)));
+            cx.respond(request_id, Response::Failed(Error::new(ErrorKind::Overloaded, text)));
+            return;
         }
+
         let payload = std::mem::take(&mut opening.payload);
         let opening = Box::new(opening);
         let write = LeaseWrite::Opening { caller: request_id, requested_at: cx.now(), opening };
@@ -168,7 +173,7 @@ impl LeaseAgent {
         }
     }
 
-    /// Ends all sessions and revokes their leases, because this node closes.
+    /// Ends all sessions and revokes their leases, because the backend closes.
     ///
     /// The revocations are retried until they commit, like the deletions of abandoned keys.
     pub fn end_sessions(
@@ -191,15 +196,18 @@ impl LeaseAgent {
 
     /// Responds to the request to end all sessions once no key is left to delete.
     ///
-    /// Without a leader, this cannot happen, so the response is sent at once.
+    /// Without a leader, no deletion can commit, so the response is sent at once.
     pub fn respond_if_sessions_ended(&mut self, cx: &mut impl AgentContext, is_leaderless: bool) {
-        let is_done = |_: &mut RequestId| is_leaderless || self.deletions.is_empty();
-        if let Some(request_id) = self.sessions_end.take_if(is_done) {
+        let Some(request_id) = self.sessions_end else { return };
+        if is_leaderless || self.deletions.is_empty() {
+            self.sessions_end = None;
             cx.respond(request_id, Response::Done);
         }
     }
 
-    /// Finds out whether the tied leases still exist, after the cluster may have seen a crash.
+    /// Renews the tied leases now, to find out whether they still exist.
+    ///
+    /// The cluster ends a tied lease early if it concludes that the holder's process has crashed.
     pub fn renew_tied(&mut self, now: Instant) {
         self.managed.renew_tied(now);
     }
@@ -213,19 +221,15 @@ impl LeaseAgent {
         while let Some(due) = self.managed.take_due(cx.now()) {
             match due {
                 DueLease::Renew(id, deadline) => {
-                    self.renew(
-                        cx,
-                        RenewalOwner::Managed(id.number),
-                        (id.lease, id.grant_index),
-                        deadline,
-                    );
+                    let owner = RenewalOwner::Managed(id.number);
+                    self.renew(cx, owner, id.lease, id.grant_index, deadline);
                 }
                 DueLease::Stalled => {}
                 DueLease::Lost(lease) => cx.report_lost(lease),
             }
         }
         // Without a route, the writes could not be sent, but would fill the window of pending
-        // writes. More renewals can join the same write until there is one.
+        // writes. The renewals wait for a route instead, and then share one write.
         if cx.route().is_some() {
             self.write_deletions(cx, writes);
             self.write_renewals(cx, writes);
@@ -247,8 +251,11 @@ impl LeaseAgent {
     fn write_deletions(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
         while let Some(deletion) = self.deletions.next_write(writes.oldest_sequence()) {
             let owner = WriteOwner::Lease(LeaseWrite::Deletion(deletion.clone()));
-            if !writes.push_internal(cx, owner, (&deletion[..]).into()) {
-                return self.deletions.finish(deletion, false);
+            let is_accepted = writes.push_internal(cx, owner, (&deletion[..]).into());
+            if !is_accepted {
+                // The window is full. The deletion goes back to the waiting ones.
+                self.deletions.finish(deletion, false);
+                return;
             }
         }
     }
@@ -261,7 +268,8 @@ impl LeaseAgent {
             let (numbers, batch): (Vec<u64>, Vec<LeaseRenewal>) = unsent.unzip();
             let Some(deadline) = batch.iter().map(|renewal| renewal.deadline).max() else { return };
             self.next_unsent = numbers.last().expect("the batch is not empty") + 1;
-            let leases = batch.iter().map(|renewal| renewal.lease).collect();
+
+            let leases = batch.iter().map(|renewal| (renewal.lease, renewal.grant_index)).collect();
             let payload = Command::Renew { leases, scope: Bytes::new() }.encode();
             let owner = WriteOwner::Lease(LeaseWrite::Renewals(numbers.clone()));
             if let Err(error) = writes.push(cx, owner, payload, deadline) {
@@ -272,8 +280,13 @@ impl LeaseAgent {
 
     /// Fails the keep-alives whose deadline has passed.
     pub fn expire(&mut self, cx: &mut impl AgentContext) {
-        let expired = self.renewals.iter().filter(|(_, renewal)| cx.has_passed(renewal.deadline));
-        for number in expired.map(|(number, _)| *number).collect::<Vec<_>>() {
+        let mut expired = Vec::new();
+        for (number, renewal) in &self.renewals {
+            if cx.has_passed(renewal.deadline) {
+                expired.push(*number);
+            }
+        }
+        for number in expired {
             let text = "the deadline passed before the lease was renewed";
             let error = Error::new(ErrorKind::Timeout, text);
             let is_sent = number < self.next_unsent;
@@ -284,7 +297,7 @@ impl LeaseAgent {
 
     // ---- results
 
-    /// Handles the response to a write that this node made for leases.
+    /// Handles the response to a write that the agent made for leases.
     pub fn complete_write(
         &mut self,
         cx: &mut impl AgentContext,
@@ -300,7 +313,7 @@ impl LeaseAgent {
             LeaseWrite::Opening { caller, requested_at, opening } => {
                 self.managed.free_slot();
                 let response = match response {
-                    // The node is closing, and the caller never received the lease. Let it expire.
+                    // The backend is closing, so the caller gets no lease. The lease expires.
                     Response::Applied(_) if self.releases.is_closed() => {
                         Response::Failed(closing_error().with_unknown_outcome())
                     }
@@ -334,15 +347,14 @@ impl LeaseAgent {
             return LeaseOpened::Failed(CommandResponse::Rejected(Rejection::LeaseNotFound(id)));
         };
         let managed = self.managed.add(id, terms, requested_at, &self.releases);
-        let is_adopted = adopted.is_some();
-        LeaseOpened::Managed(if is_adopted {
+        LeaseOpened::Managed(if adopted.is_some() {
             UnclaimedLease::adopted(managed)
         } else {
             UnclaimedLease::granted(managed)
         })
     }
 
-    /// Distributes the response to a write to the renewals in it. Some may have expired already.
+    /// Gives each renewal of a write its part of the response. Skips the expired renewals.
     fn complete_renewals(
         &mut self,
         cx: &mut impl AgentContext,
@@ -355,7 +367,7 @@ impl LeaseAgent {
                 Response::Applied(CommandResponse::Renewed(renewed)) => {
                     Response::Applied(match renewed.get(at) {
                         Some(terms @ Some(_)) => CommandResponse::Renewed(vec![terms.clone()]),
-                        _ => CommandResponse::Rejected(Rejection::LeaseNotFound(renewal.lease.0)),
+                        _ => CommandResponse::Rejected(Rejection::LeaseNotFound(renewal.lease)),
                     })
                 }
                 Response::Applied(other) => Response::Applied(other.clone()),
@@ -375,7 +387,7 @@ impl LeaseAgent {
         &mut self,
         cx: &mut impl AgentContext,
         number: u64,
-        LeaseRenewal { lease: (lease, _), requested_at, .. }: LeaseRenewal,
+        LeaseRenewal { lease, requested_at, .. }: LeaseRenewal,
         response: &Response,
     ) {
         let lost = match response {
@@ -396,7 +408,9 @@ impl LeaseAgent {
 }
 
 fn report_lost(cx: &mut impl AgentContext, lost: impl IntoIterator<Item = Arc<ManagedLease>>) {
-    lost.into_iter().for_each(|lease| cx.report_lost(lease));
+    for lease in lost {
+        cx.report_lost(lease);
+    }
 }
 
 #[cfg(test)]

@@ -1,12 +1,11 @@
-//! Pending deletions: abandoned keys that this node deletes, with retries until it succeeds.
+//! Pending deletions: abandoned keys that the agent deletes, with retries until it succeeds.
 //!
-//! A caller that leaves a wait queue, or gives up a job, deletes its key itself. If
-//! that write is rejected or fails, the deletion is added here and proposed until it is applied.
-//! Otherwise the key could stay for years, as long as its lease is renewed, and block all other
-//! callers.
+//! A caller that leaves a wait queue, or gives up a job, deletes its key itself. If that write is
+//! rejected or fails, the deletion is added here and proposed until it is applied. Otherwise the
+//! key could stay for years, as long as its lease is renewed, and block all other callers.
 //!
 //! If the write that creates the key has failed, a delayed copy of it may still create the key. In
-//! this case, the deletion waits until all writes that this node accepted before the deletion have
+//! this case, the deletion waits until all writes that the agent accepted before the deletion have
 //! ended:
 //!
 //! ```text
@@ -27,7 +26,8 @@
 //!
 //! At most [`MAX_PROPOSED`] deletions are proposed at a time, and fewer if their keys are long, to
 //! leave space for the writes of callers. The number and the total size of all pending deletions
-//! are checked before a caller enters a wait queue or claims a job (`managed_lease`).
+//! are checked before a caller enters a wait queue or claims a job
+//! ([`LeaseReleases::check_pending_deletions`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ pub const MAX_PROPOSED: usize = 1024;
 /// The maximum total size of all proposed deletions, in bytes. A larger deletion is proposed alone.
 const MAX_PROPOSED_BYTES: usize = 1 << 20;
 
-/// The pending deletions of one node. See the module documentation.
+/// The pending deletions of one agent. See the module documentation.
 #[derive(Debug)]
 pub struct PendingDeletions {
     releases: Arc<LeaseReleases>,
@@ -57,9 +57,12 @@ pub struct PendingDeletions {
 
 impl PendingDeletions {
     pub fn new(releases: &Arc<LeaseReleases>) -> Self {
-        let known = BTreeSet::new();
-        let waiting = BTreeSet::new();
-        Self { releases: Arc::clone(releases), known, waiting, proposed_bytes: 0 }
+        Self {
+            releases: Arc::clone(releases),
+            known: BTreeSet::new(),
+            waiting: BTreeSet::new(),
+            proposed_bytes: 0,
+        }
     }
 
     /// Returns whether no deletion is waiting or proposed.

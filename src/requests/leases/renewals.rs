@@ -1,4 +1,4 @@
-//! Managed leases: this node renews them for their holders, without a thread for each.
+//! The timers by which the agent renews managed leases, without a thread for each lease.
 //!
 //! Each managed lease has one timer. The timer expires when the next renewal is due, a third of the
 //! TTL after the previous renewal was requested. While a renewal is in flight, the timer expires at
@@ -12,8 +12,8 @@
 //! ```
 //!
 //! A lease is managed until it ends: its deadline passes, the replicated state no longer contains
-//! it, its holder releases it, or the node stops. The end is final, and wakes all tasks that wait
-//! for it.
+//! it, its holder releases it, or the backend stops. The end is final, and wakes all tasks that
+//! wait for it.
 //!
 //! At most [`MAX_MANAGED_LEASES`] are managed. Each lease reserves a slot before it is requested.
 //! The slot is free as soon as the holder releases the lease.
@@ -27,30 +27,37 @@ use crate::base::time::{Instant, nanos};
 use crate::requests::{LeaseReleases, ManagedLease, ManagedLeaseId, deadline};
 use crate::state_machine::lease::LeaseTerms;
 
-/// The maximum number of leases that one node manages.
+/// The maximum number of leases that one agent manages.
 pub const MAX_MANAGED_LEASES: usize = 1 << 17;
 
 /// The number of renewals per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
 
-/// How often per TTL the node checks whether a stalled holder has recovered.
+/// How often per TTL the agent checks whether a stalled holder has recovered.
 const STALL_CHECKS_PER_TTL: u32 = 12;
 
 /// A lease and a number that is never reused. A lease may be managed for several holders.
 type HolderKey = (LeaseId, u64);
 
-/// The managed leases of one node. See the module documentation.
+/// The managed leases of one agent. See the module documentation.
 #[derive(Debug)]
 pub struct ManagedLeases {
     /// Renewal times are multiples of this interval.
     batch_interval: Duration,
-    /// The leases, each with its time in `due`.
-    leases: BTreeMap<HolderKey, (Arc<ManagedLease>, Instant)>,
+    leases: BTreeMap<HolderKey, ScheduledLease>,
     /// The time of the next renewal or the deadline of each lease.
     due: BTreeSet<(Instant, HolderKey)>,
     last_number: u64,
     /// The number of slots reserved for leases that are being opened.
     reserved: usize,
+}
+
+/// A managed lease and its timer.
+#[derive(Debug)]
+struct ScheduledLease {
+    lease: Arc<ManagedLease>,
+    /// The time under which the lease is listed in [`ManagedLeases::due`].
+    due: Instant,
 }
 
 /// The action for a managed lease that is due.
@@ -66,9 +73,13 @@ pub enum DueLease {
 
 impl ManagedLeases {
     pub fn new(batch_interval: Duration) -> Self {
-        let leases = BTreeMap::new();
-        let due = BTreeSet::new();
-        Self { batch_interval, leases, due, last_number: 0, reserved: 0 }
+        Self {
+            batch_interval,
+            leases: BTreeMap::new(),
+            due: BTreeSet::new(),
+            last_number: 0,
+            reserved: 0,
+        }
     }
 
     /// Returns the number of slots in use.
@@ -79,7 +90,9 @@ impl ManagedLeases {
     /// Reserves a slot for a lease before it is opened. Returns false if no slot is free.
     pub fn reserve_slot(&mut self) -> bool {
         let has_slot = self.len() < MAX_MANAGED_LEASES;
-        self.reserved += usize::from(has_slot);
+        if has_slot {
+            self.reserved += 1;
+        }
         has_slot
     }
 
@@ -93,20 +106,22 @@ impl ManagedLeases {
     pub fn add(
         &mut self,
         id: LeaseId,
-        lease: LeaseTerms,
+        terms: LeaseTerms,
         requested_at: Instant,
         releases: &Arc<LeaseReleases>,
     ) -> Arc<ManagedLease> {
         self.last_number += 1;
         let number = self.last_number;
-        let ttl = Duration::from_millis(lease.ttl);
-        let key = ManagedLeaseId { lease: id, grant_index: lease.granted_at, number };
+        let ttl = Duration::from_millis(terms.ttl);
+        let key = ManagedLeaseId { lease: id, grant_index: terms.granted_at, number };
         let deadline = deadline(requested_at, ttl);
-        let mut managed = ManagedLease::new(key, lease.scope, ttl, deadline, releases);
-        managed.is_tied = lease.is_tied;
+        let mut managed = ManagedLease::new(key, terms.scope, ttl, deadline, releases);
+        managed.is_tied = terms.is_tied;
         let managed = Arc::new(managed);
+
         let next_due = self.next_renewal(&managed, requested_at);
-        self.leases.insert((id, number), (Arc::clone(&managed), next_due));
+        self.leases
+            .insert((id, number), ScheduledLease { lease: Arc::clone(&managed), due: next_due });
         self.due.insert((next_due, (id, number)));
         assert_eq!(self.due.len(), self.leases.len(), "each managed lease has one timer");
         managed
@@ -126,7 +141,8 @@ impl ManagedLeases {
     /// Returns the action for the next lease that is due at `now`.
     pub fn take_due(&mut self, now: Instant) -> Option<DueLease> {
         let (_, (id, number)) = self.due.first().copied().filter(|(at, _)| *at <= now)?;
-        let (lease, _) = self.leases.get(&(id, number)).expect("each timer has a lease");
+        let ScheduledLease { lease, .. } =
+            self.leases.get(&(id, number)).expect("each timer has a lease");
         if lease.has_ended(now) {
             return self.remove(id, number).map(DueLease::Lost);
         }
@@ -150,7 +166,7 @@ impl ManagedLeases {
         requested_at: Instant,
         now: Instant,
     ) -> Option<Arc<ManagedLease>> {
-        let (lease, _) = self.leases.get(&(id, number))?;
+        let ScheduledLease { lease, .. } = self.leases.get(&(id, number))?;
         if !lease.extend(now, deadline(requested_at, lease.ttl())) {
             return self.remove(id, number);
         }
@@ -161,7 +177,7 @@ impl ManagedLeases {
 
     /// Schedules another renewal at `retry_at`, because the result of the last one is unknown.
     pub fn on_renewal_failed(&mut self, id: LeaseId, number: u64, retry_at: Instant) {
-        if let Some((lease, _)) = self.leases.get(&(id, number)) {
+        if let Some(ScheduledLease { lease, .. }) = self.leases.get(&(id, number)) {
             let next = retry_at.min(lease.deadline());
             self.reschedule((id, number), next);
         }
@@ -169,8 +185,11 @@ impl ManagedLeases {
 
     /// Makes the renewals of the tied leases due, unless they are in flight.
     pub fn renew_tied(&mut self, now: Instant) {
-        let is_waiting = |lease: &ManagedLease, due| lease.is_tied && due < lease.deadline();
-        let waiting = self.leases.iter().filter(|(_, (lease, due))| is_waiting(lease, *due));
+        // While a renewal is in flight, the timer of its lease is set to the deadline.
+        let waiting = self
+            .leases
+            .iter()
+            .filter(|(_, ScheduledLease { lease, due })| lease.is_tied && *due < lease.deadline());
         for key in waiting.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.reschedule(key, now);
         }
@@ -178,7 +197,9 @@ impl ManagedLeases {
 
     /// Ends the lease of one holder, because the replicated state does not contain it.
     pub fn end(&mut self, id: LeaseId, number: u64, now: Instant) -> Option<Arc<ManagedLease>> {
-        self.remove(id, number).inspect(|lease| lease.end(now))
+        let lease = self.remove(id, number)?;
+        lease.end(now);
+        Some(lease)
     }
 
     /// Ends a lease for all of its holders.
@@ -194,7 +215,7 @@ impl ManagedLeases {
         now: Instant,
         must_end: impl Fn(&ManagedLease) -> bool,
     ) -> Vec<Arc<ManagedLease>> {
-        let ended = self.leases.iter().filter(|(_, (lease, _))| must_end(lease));
+        let ended = self.leases.iter().filter(|(_, scheduled)| must_end(&scheduled.lease));
         let ended: Vec<HolderKey> = ended.map(|(key, _)| *key).collect();
         ended.into_iter().filter_map(|(id, number)| self.end(id, number, now)).collect()
     }
@@ -205,7 +226,7 @@ impl ManagedLeases {
     }
 
     fn reschedule(&mut self, key: HolderKey, next_due: Instant) {
-        let (_, due) = self.leases.get_mut(&key).expect("the lease is managed");
+        let ScheduledLease { due, .. } = self.leases.get_mut(&key).expect("the lease is managed");
         let had_timer = self.due.remove(&(*due, key));
         assert!(had_timer, "each managed lease has one timer");
         *due = next_due;
@@ -214,8 +235,8 @@ impl ManagedLeases {
 
     /// Stops managing a lease for one holder.
     pub fn remove(&mut self, id: LeaseId, number: u64) -> Option<Arc<ManagedLease>> {
-        let (lease, next_due) = self.leases.remove(&(id, number))?;
-        self.due.remove(&(next_due, (id, number)));
+        let ScheduledLease { lease, due } = self.leases.remove(&(id, number))?;
+        self.due.remove(&(due, (id, number)));
         Some(lease)
     }
 }

@@ -142,7 +142,9 @@ impl Deletions {
 
     /// Reports deletions of existing keys, and returns all that may be proposed now.
     fn add(&mut self, keys: impl IntoIterator<Item = String>) -> Vec<Bytes> {
-        keys.into_iter().for_each(|key| self.report(&key, 5, true));
+        for key in keys {
+            self.report(&key, 5, true);
+        }
         self.pending.add_reported(1);
         std::iter::from_fn(|| self.pending.next_write(1)).collect()
     }
@@ -268,15 +270,8 @@ fn the_size_of_pending_deletions_is_limited() {
     // A duplicate takes space only until `add_reported` discards it.
     let mut proposed = deletions.add([]);
     deletions.add([key(7)]);
-    assert!(
-        deletions
-            .holder
-            .releases
-            .check_pending_deletions()
-            .unwrap_err()
-            .to_string()
-            .ends_with(&text)
-    );
+    let error = deletions.holder.releases.check_pending_deletions().unwrap_err();
+    assert!(error.to_string().ends_with(&text), "{error}");
     deletions.pending.finish(proposed.remove(0), false);
     assert!(deletions.holder.releases.check_pending_deletions().is_err(), "it is not deleted yet");
     let proposed = deletions.pending.next_write(1).unwrap();

@@ -156,9 +156,9 @@ fn a_new_member_sends_only_the_writes_of_callers_that_were_never_sent() {
     assert!(sent.is_unavailable() && sent.is_unknown(), "{sent}");
     assert!(!internal.is_unknown(), "{internal}");
     let batch = writes.next_batch(&mut cx, usize::MAX, |_, _| true);
-    let batch: Vec<_> = batch.into_iter().map(|it| decode_command(it).unwrap()).collect();
+    let batch: Vec<_> = batch.into_iter().map(|payload| decode_command(payload).unwrap()).collect();
     let compact = Command::Compact { revision: Revision::new(1) };
-    assert_eq!(batch, [2, 3, 5].map(|it| (cx.origin(it, 2), compact.clone())));
+    assert_eq!(batch, [2, 3, 5].map(|sequence| (cx.origin(sequence, 2), compact.clone())));
     assert!(apply(&mut writes, &cx, 2));
 }
 

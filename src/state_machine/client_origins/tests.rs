@@ -11,7 +11,9 @@ fn stamp(name: &'static str, origin: usize, sequence: u64) -> ClientStamp {
 /// Returns a full table. The first `count` origins belong to "a", and the others to "b".
 fn full_table(count: usize) -> ClientOrigins {
     let mut origins = ClientOrigins::default();
-    (1..=MAX_ORIGINS).for_each(|id| open(&mut origins, if id <= count { "a" } else { "b" }, id));
+    for id in 1..=MAX_ORIGINS {
+        open(&mut origins, if id <= count { "a" } else { "b" }, id);
+    }
     origins
 }
 
@@ -66,7 +68,9 @@ fn a_snapshot_must_respect_the_limits() {
         |origin| origin.name = vec![b'a'; MAX_NAME_BYTES + 1].into(),
         |origin| origin.last_use = Index::new(0),
         |origin| origin.responses.slots.push_front(None),
-        |origin| drop(origin.responses.slots.pop_back()),
+        |origin| {
+            origin.responses.slots.pop_back();
+        },
     ];
     for change in changes {
         let mut changed = origins.clone();

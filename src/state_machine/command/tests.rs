@@ -232,7 +232,8 @@ fn restriction_samples() -> [Restriction; 5] {
         lease: LeaseId::new(7),
     };
     let mut keys = RangeSet::default();
-    [KeyRange::key("a"), KeyRange::from("c"..)].iter().for_each(|range| keys.insert(range));
+    keys.insert(&KeyRange::key("a"));
+    keys.insert(&KeyRange::from("c"..));
     let attributes = vec![("a".into(), None), (Bytes::new(), Some("b".into()))];
     let stamp = |name: &'static str, watermark| {
         let name = name.into();
@@ -251,14 +252,15 @@ fn restriction_samples() -> [Restriction; 5] {
 
 #[test]
 fn restrictions_round_trip() {
-    for (command, restriction) in
-        samples().into_iter().flat_map(|it| restriction_samples().map(|other| (it.clone(), other)))
-    {
-        let payload = restricted(&command, &restriction);
-        let is_valid = restriction.client.is_none() || !command.is_for_members();
-        let expected = is_valid.then_some((command, restriction));
-        assert_eq!(decode_request(payload.slice(COMMAND_HEADER_BYTES..)).ok(), expected);
-        assert_eq!(decode_proposal(payload).ok(), expected.map(|(a, b)| (origin(), a, b)));
+    for command in samples() {
+        for restriction in restriction_samples() {
+            let payload = restricted(&command, &restriction);
+            let is_valid = restriction.client.is_none() || !command.is_for_members();
+            let expected = is_valid.then(|| (command.clone(), restriction));
+            assert_eq!(decode_request(payload.slice(COMMAND_HEADER_BYTES..)).ok(), expected);
+            let proposal = expected.map(|(command, restriction)| (origin(), command, restriction));
+            assert_eq!(decode_proposal(payload).ok(), proposal);
+        }
     }
     let mut empty = BytesMut::from(payload(&Command::Continue));
     Restriction::default().encode_to(&mut empty);
@@ -296,7 +298,8 @@ fn commands_round_trip() {
 
 #[test]
 fn commands_match_their_fixture() {
-    let restrictions = restriction_samples().map(|it| restricted(&put(b"k", b"", 0, false), &it));
+    let restrictions = restriction_samples()
+        .map(|restriction| restricted(&put(b"k", b"", 0, false), &restriction));
     assert_fixture("commands", samples().iter().map(payload).chain(restrictions));
 }
 

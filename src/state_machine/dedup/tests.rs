@@ -125,7 +125,7 @@ fn recorded_responses_match_their_fixture() {
         RecordedResponse::NoJob { revision },
         RecordedResponse::Compacted { revision },
         RecordedResponse::Announced,
-        RecordedResponse::Granted(Box::new((lease, (2, index)))),
+        RecordedResponse::Granted(Box::new(RecordedGrant { lease, ttl: 2, granted_at: index })),
         RecordedResponse::Revoked { lease, revision },
         RecordedResponse::Rejected(Rejection::KeyNotFound),
         RecordedResponse::MemberChanged(NodeId::new(23)),

@@ -64,13 +64,19 @@ struct LeaseModel {
     clock: u64,
     /// Whether there was a tick in this term.
     ticked: bool,
-    /// The id, the TTL and `until` of each lease.
-    leases: Vec<(u64, u64, Option<u64>)>,
+    leases: Vec<ModelLease>,
     keys: BTreeMap<Vec<u8>, u64>,
     revision: u64,
     /// The index of the next entry.
     index: Index,
     granted_at: BTreeMap<u64, Index>,
+}
+
+/// A lease of the [`LeaseModel`]. The fields mean the same as those of [`Lease`].
+struct ModelLease {
+    id: u64,
+    ttl: u64,
+    until: Option<u64>,
 }
 
 impl LeaseModel {
@@ -79,12 +85,12 @@ impl LeaseModel {
     }
 
     fn position(&self, id: u64) -> Option<usize> {
-        self.leases.iter().position(|lease| lease.0 == id)
+        self.leases.iter().position(|lease| lease.id == id)
     }
 
     fn is_alive(&self, id: u64) -> bool {
         let clock = self.clock;
-        self.position(id).is_some_and(|at| self.leases[at].2.is_none_or(|until| until >= clock))
+        self.position(id).is_some_and(|at| self.leases[at].until.is_none_or(|until| until >= clock))
     }
 
     fn end(&mut self, id: u64) -> bool {
@@ -105,7 +111,7 @@ impl LeaseModel {
                 CommandResponse::Rejected(Rejection::LeaseExists(LeaseId::new(*id)))
             }
             LeaseTestStep::Grant(id, ttl) => {
-                self.leases.push((*id, *ttl, self.until(*ttl)));
+                self.leases.push(ModelLease { id: *id, ttl: *ttl, until: self.until(*ttl) });
                 let lease = LeaseId::new(*id);
                 let granted_at = self.index;
                 self.granted_at.insert(*id, granted_at);
@@ -119,8 +125,8 @@ impl LeaseModel {
                 ids.iter()
                     .map(|id| {
                         let at = self.position(*id).filter(|_| self.is_alive(*id))?;
-                        let ttl = self.leases[at].1;
-                        self.leases[at].2 = self.until(ttl);
+                        let ttl = self.leases[at].ttl;
+                        self.leases[at].until = self.until(ttl);
                         Some(terms(ttl, self.granted_at[id].get()))
                     })
                     .collect(),
@@ -130,13 +136,15 @@ impl LeaseModel {
                 self.ticked = true;
                 let clock = self.clock;
                 for lease in &mut self.leases {
-                    lease.2 = lease.2.or(Some(clock + lease.1));
+                    lease.until = lease.until.or(Some(clock + lease.ttl));
                 }
                 let mut due: Vec<_> =
-                    self.leases.iter().filter_map(|lease| Some((lease.2?, lease.0))).collect();
+                    self.leases.iter().filter_map(|lease| Some((lease.until?, lease.id))).collect();
                 due.retain(|(until, _)| *until < clock);
                 due.sort_unstable();
-                due.iter().for_each(|(_, id)| assert!(self.end(*id)));
+                for (_, id) in &due {
+                    assert!(self.end(*id));
+                }
                 CommandResponse::Ticked {
                     expired: due.iter().map(|(_, id)| LeaseId::new(*id)).collect(),
                 }
@@ -252,7 +260,7 @@ proptest! {
                 (_, None) => tester.restore(),
             }
             let leases: BTreeMap<_, _> =
-                model.leases.iter().map(|(id, ttl, until)| (*id, (*ttl, *until))).collect();
+                model.leases.iter().map(|lease| (lease.id, (lease.ttl, lease.until))).collect();
             let actual = tester.machine.leases().iter();
             let actual: BTreeMap<_, _> =
                 actual.map(|(id, lease)| (id.get(), (lease.ttl, lease.until))).collect();
@@ -402,8 +410,9 @@ fn generated_ids_are_far_from_small_numbers() {
     // The next grant in `choose` has index `next`. Before that, use the ids that are generated for
     // `next` and `next + 1`.
     let next = tester.machine.applied().0.get() + 3;
-    let taken = [next, next + 1].map(generated_id);
-    taken.iter().for_each(|id| drop(tester.apply(&grant(*id, 100))));
+    for taken in [next, next + 1].map(generated_id) {
+        tester.apply(&grant(taken, 100));
+    }
     assert_eq!(choose(&mut tester), LeaseId::new(generated_id(next + 2)));
 }
 

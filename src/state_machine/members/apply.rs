@@ -1,5 +1,6 @@
 //! Applies the entries that concern the members.
 
+use super::change::RequestProgress;
 use super::{MemberChange, MemberRejection};
 use crate::base::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
 use crate::base::format::Format;
@@ -34,6 +35,7 @@ impl StateMachine {
         Ok(CommandResponse::Announced)
     }
 
+    /// Applies a request to change the members. It is postponed while another change is pending.
     pub(in crate::state_machine) fn request_change(
         &mut self,
         origin: &Origin,
@@ -45,12 +47,13 @@ impl StateMachine {
             return CommandResponse::Postponed;
         }
         match members.request(origin, change, *cluster, index) {
-            Ok(Some(id)) => CommandResponse::MemberChanged(id),
-            Ok(None) => CommandResponse::Unfinished,
+            Ok(RequestProgress::Done(id)) => CommandResponse::MemberChanged(id),
+            Ok(RequestProgress::Pending) => CommandResponse::Unfinished,
             Err(rejection) => rejection.into(),
         }
     }
 
+    /// Applies the entry that ends the pending change, and returns the response to its request.
     pub(in crate::state_machine) fn finish_change(
         &mut self,
         requested_at: Index,

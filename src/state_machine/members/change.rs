@@ -11,9 +11,9 @@
 //! other one. The pending change is replicated, so a new leader continues it. If the change is not
 //! safe, the leader omits entries 2 and 3, and entry 4 contains the reason.
 //!
-//! The id of a member counts as removed only after entry 4. Each member that has entry 4 on its
-//! disk also knows there that the new configuration is committed. Until a quorum does, an election
-//! may need the vote of the member that leaves, so that member must not stop earlier.
+//! The id of a member counts as removed only after entry 4. A member that has entry 4 on its disk
+//! knows, even after a restart, that the new configuration is committed. Until a quorum knows that,
+//! an election may need the vote of the member that leaves, so that member must not stop earlier.
 
 use super::{Member, MemberRejection, Membership};
 use crate::base::codec::impl_encode;
@@ -72,15 +72,16 @@ pub enum MemberChange {
     CheckStop {
         id: NodeId,
     },
-    /// Changes an address without a trial, if it is still `old`.
+    /// Changes an address if it is still `old`, without waiting for a response at the new one.
     SwapAddress {
         id: NodeId,
         old: String,
         new: String,
     },
-    /// The choice of the leader: promotes learners, and makes voters standbys, in one change.
+    /// Promotes learners and makes voters standbys in one change. The leader chooses them.
     ///
-    /// It has no effect if the list no longer has the `version` for which the leader has chosen.
+    /// It has no effect if the list has changed since `version`, on which the leader has based its
+    /// choice.
     MoveVotes {
         version: Index,
         promoted: Vec<NodeId>,
@@ -181,36 +182,44 @@ impl PendingChange {
         for step in &self.steps {
             let (ConfStep::Voter(id) | ConfStep::Learner(id) | ConfStep::Remove(id)) = *step;
             voters.retain(|voter| *voter != id);
-            voters.extend(matches!(step, ConfStep::Voter(_)).then_some(id));
+            if matches!(step, ConfStep::Voter(_)) {
+                voters.push(id);
+            }
         }
         voters
     }
 }
 
-/// What a request needs.
-enum ChangePlan {
-    /// Nothing: the request for this member is fulfilled.
+/// The state of an accepted request after its own log entry.
+pub(super) enum RequestProgress {
+    /// The request for this member is complete.
     Done(NodeId),
-    /// A check by the leader, and then these steps, for this member.
+    /// The request is now the pending change, which the leader carries out or refuses.
+    Pending,
+}
+
+/// The work that the leader must do for a request.
+enum ChangePlan {
+    /// The request for this member is complete without the leader.
+    Done(NodeId),
+    /// The leader checks the request for this member, and then proposes these steps, if any.
     Steps(NodeId, Vec<ConfStep>),
-    /// These steps, which add this member.
+    /// The leader proposes these steps, which add this new member.
     Invite(Member, Vec<ConfStep>),
 }
 
 impl Membership {
     /// Checks the request in the entry at `index`. No other change may be pending.
-    ///
-    /// Returns the member that the request concerns, or `None` if the change is pending now.
-    pub(in crate::state_machine) fn request(
+    pub(super) fn request(
         &mut self,
         origin: &Origin,
         change: MemberChange,
         cluster: ClusterId,
         index: Index,
-    ) -> Result<Option<NodeId>, MemberRejection> {
+    ) -> Result<RequestProgress, MemberRejection> {
         assert!(self.pending.is_none(), "the members change one request at a time");
         let (member, steps, invited) = match self.plan(&change, cluster, index)? {
-            ChangePlan::Done(id) => return Ok(Some(id)),
+            ChangePlan::Done(id) => return Ok(RequestProgress::Done(id)),
             ChangePlan::Steps(id, steps) => (id, steps, None),
             ChangePlan::Invite(member, steps) => (member.id, steps, Some(member)),
         };
@@ -223,12 +232,14 @@ impl Membership {
             is_configured: false,
             invited,
         });
-        Ok(None)
+        Ok(RequestProgress::Pending)
     }
 
     /// Returns why the request would be rejected now.
     pub fn check(&self, change: &MemberChange) -> Result<(), MemberRejection> {
-        self.clone().plan(change, ClusterId::default(), self.version).map(drop)
+        // Planning completes simple requests at once, so it runs on a copy.
+        self.clone().plan(change, ClusterId::default(), self.version)?;
+        Ok(())
     }
 
     /// Ends the change that was requested at `requested_at`, if it is the pending one.
@@ -246,6 +257,7 @@ impl Membership {
         if let Some(refusal) = refusal {
             return Some((pending.origin, Err(refusal)));
         }
+
         if !matches!(pending.change, MemberChange::CheckStop { .. }) {
             self.version = index;
         }
@@ -261,14 +273,17 @@ impl Membership {
             }
             _ => {}
         }
-        let gone: Vec<_> = self.by_id.values().filter(|it| !is_member(&it.id)).cloned().collect();
+
+        let gone: Vec<_> =
+            self.by_id.values().filter(|member| !is_member(&member.id)).cloned().collect();
         self.by_id.retain(|id, _| is_member(id));
         if !gone.is_empty() {
             self.secrets.push(secret);
             self.secrets.drain(..self.secrets.len().saturating_sub(MAX_SECRETS));
         }
         for member in gone {
-            let is_displaced = self.iter().any(|it| it.has_joined_itself && it.name == member.name);
+            let is_displaced =
+                self.iter().any(|other| other.has_joined_itself && other.name == member.name);
             self.removed.insert(member.id, is_temporary || is_displaced);
         }
         for member in self.by_id.values_mut() {
@@ -277,6 +292,7 @@ impl Membership {
         Some((pending.origin, Ok(pending.member)))
     }
 
+    /// Checks a request and returns its plan. A request that needs no leader takes effect here.
     fn plan(
         &mut self,
         change: &MemberChange,
@@ -317,6 +333,7 @@ impl Membership {
         Ok(steps.map_or(ChangePlan::Done(id), |steps| ChangePlan::Steps(id, steps)))
     }
 
+    /// Plans a [`MemberChange::MoveVotes`]. An outdated or invalid one changes nothing.
     fn plan_votes(&self, version: Index, promoted: &[NodeId], demoted: &[NodeId]) -> ChangePlan {
         let is_valid = version == self.version
             && promoted.iter().all(|id| self.get(*id).is_some_and(Member::is_candidate))
@@ -363,7 +380,8 @@ impl Membership {
         id: NodeId,
         index: Index,
     ) -> Result<Option<Vec<ConfStep>>, MemberRejection> {
-        let voters: Vec<_> = self.iter().filter(|it| !it.learner).map(|it| it.id).collect();
+        let voters: Vec<_> =
+            self.iter().filter(|member| !member.learner).map(|member| member.id).collect();
         let member = self.by_id.get_mut(&id).ok_or(MemberRejection::NotFound(id))?;
         Ok(match *change {
             MemberChange::Demote { .. }
@@ -395,7 +413,8 @@ impl Membership {
                 None
             }
             MemberChange::Demote { .. } if member.learner => {
-                if !std::mem::replace(&mut member.stays_learner, true) {
+                if !member.stays_learner {
+                    member.stays_learner = true;
                     member.is_standby = false;
                     self.version = index;
                 }
@@ -425,14 +444,18 @@ impl Membership {
         cluster: ClusterId,
         index: Index,
     ) -> Result<ChangePlan, MemberRejection> {
-        let earlier = self.iter().find(|it| self.is_result_of(invite, it)).map(|it| it.id);
+        let earlier =
+            self.iter().find(|member| self.is_result_of(invite, member)).map(|member| member.id);
         if let Some(id) = earlier {
-            if let Some(member) = self.by_id.get_mut(&id) {
-                // The time of an unused invitation starts again.
-                member.invited_at = member.incarnation.map_or(index, |_| member.invited_at);
+            if let Some(member) = self.by_id.get_mut(&id)
+                && member.incarnation.is_none()
+            {
+                // Repeating an unused invitation restarts the time until it expires.
+                member.invited_at = index;
             }
             return Ok(ChangePlan::Done(id));
         }
+
         let replaced = invite.replaces.map(|id| self.get(id).ok_or(MemberRejection::NotFound(id)));
         let replaced = replaced.transpose()?;
         // The ids look random, so that a typing error names no member.
@@ -444,18 +467,20 @@ impl Membership {
             incarnation: invite.joining.map(|(_, incarnation)| incarnation),
             learner: true,
             has_joined_itself: invite.joining.is_some(),
-            has_predecessor: replaced.is_some_and(|it| it.name == invite.name),
+            has_predecessor: replaced.is_some_and(|old| old.name == invite.name),
             invited_at: index,
             // The replacement of a learner continues where that learner has stopped.
-            stays_learner: replaced.map_or(invite.stays_learner, |it| it.stays_learner),
-            replaces: replaced.and_then(|it| if it.learner { it.replaces } else { Some(it.id) }),
+            stays_learner: replaced.map_or(invite.stays_learner, |old| old.stays_learner),
+            replaces: replaced
+                .and_then(|old| if old.learner { old.replaces } else { Some(old.id) }),
             ..Member::default()
         };
+
         // Learners do not count for the quorum, so they leave at once: the replaced one, and an
         // earlier replacement of the same voter.
-        let (dropped, kept): (Vec<_>, Vec<_>) = self.iter().partition(|it| {
-            let is_rival = it.replaces.is_some() && it.replaces == new.replaces;
-            it.learner && (Some(it.id) == invite.replaces || is_rival)
+        let (dropped, kept): (Vec<_>, Vec<_>) = self.iter().partition(|other| {
+            let is_rival = other.replaces.is_some() && other.replaces == new.replaces;
+            other.learner && (Some(other.id) == invite.replaces || is_rival)
         });
         check_room(&new, &kept, invite.replaces.is_some())?;
         let removals = dropped.iter().map(|member| ConfStep::Remove(member.id));
@@ -493,7 +518,10 @@ impl Membership {
         }
     }
 
-    /// Fails if the member `id` cannot move to an address, because another one has or awaits it.
+    /// Fails if the member `id` cannot move to an address, because another member has it.
+    ///
+    /// The address of a pending invitation or move counts too. A member and its replacement may
+    /// share an address.
     fn check_address(&self, id: NodeId, address: &str) -> Result<(), MemberRejection> {
         let own = self.get(id);
         let invited = self.pending.iter().flat_map(|pending| &pending.invited);
@@ -507,7 +535,10 @@ impl Membership {
             let has_address = other.address == address || moving == Some(other.id);
             other.id != id && has_address && !is_replacement
         });
-        holder.map_or(Ok(()), |holder| Err(address_in_use(holder, address)))
+        match holder {
+            Some(holder) => Err(address_in_use(holder, address)),
+            None => Ok(()),
+        }
     }
 }
 
@@ -517,7 +548,8 @@ fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), Me
         if other.name == new.name && !new.name.is_empty() {
             return Err(MemberRejection::NameInUse { id: other.id, name: new.name.clone() });
         }
-        // A running node proves that it has the address now. An invitation needs it to be unique.
+        // A node that joins by itself has proved that it listens at the address. An invitation
+        // identifies its node only by the address, which must therefore be unique.
         if other.address == new.address && !new.has_joined_itself {
             return Err(address_in_use(other, &new.address));
         }
@@ -526,13 +558,16 @@ fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), Me
     if others.len() >= limit {
         return Err(MemberRejection::TooManyMembers(limit));
     }
-    // For a searching node, the leader has counted only the joiners that respond.
+    // A replacement may always join. For a node that joins by itself, the leader has checked the
+    // limit already, and has counted only the joiners that respond.
     if replaces || new.has_joined_itself { Ok(()) } else { check_joining(others.iter().copied()) }
 }
 
 /// Fails if these members occupy all slots of joiners.
 pub fn check_joining<'a>(members: impl Iterator<Item = &'a Member>) -> Result<(), MemberRejection> {
-    let name = |it: &Member| if it.name.is_empty() { &it.address } else { &it.name }.clone();
+    let name = |member: &Member| {
+        if member.name.is_empty() { member.address.clone() } else { member.name.clone() }
+    };
     let names: Vec<_> = members.filter(|member| member.is_joining()).map(name).collect();
     if names.len() < MAX_JOINING { Ok(()) } else { Err(MemberRejection::TooManyJoining(names)) }
 }

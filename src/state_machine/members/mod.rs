@@ -124,7 +124,8 @@ impl Member {
 
     /// Returns whether the autopilot may remove this member if it is silent.
     ///
-    /// A lasting learner stays, because its replica would return as a candidate for a vote.
+    /// A member that [stays a learner](Self::stays_learner) is never removed, because its replica
+    /// would join again as a new member that the leader may promote.
     pub fn is_evictable(&self) -> bool {
         self.learner && !self.stays_learner && self.incarnation.is_some()
     }
@@ -177,7 +178,8 @@ impl Membership {
     }
 
     pub(crate) fn set_target_voters(&mut self, count: usize, index: Index) {
-        if std::mem::replace(&mut self.target_voters, count) != count {
+        if self.target_voters != count {
+            self.target_voters = count;
             self.version = index;
         }
         self.open_if_complete();
@@ -221,7 +223,8 @@ impl Membership {
         candidacy.is_closing |= member.candidacy.is_closing && member.boot == origin.boot;
         let address = address.unwrap_or_else(|| member.address.clone());
         let new = Member { address, version, formats: Some(formats), candidacy, ..member.clone() };
-        // The return of a standby outdates the last report of the leader.
+        // A restarted standby counts as a change, even if its fields are equal, because the
+        // leader's last report about that standby is outdated.
         if new != *member || member.is_standby {
             self.version = index;
         }
@@ -242,7 +245,9 @@ impl Membership {
         for id in conf.members() {
             self.by_id.get_or_insert_with(id, || Member { id, ..Member::default() });
         }
-        let demoted = self.pending.as_ref().map(|it| it.change.demoted()).unwrap_or_default();
+
+        let demoted =
+            self.pending.as_ref().map(|pending| pending.change.demoted()).unwrap_or_default();
         for member in self.by_id.values_mut() {
             member.learner = !conf.is_voter(member.id);
             member.is_standby = conf.learners.contains(&member.id)
@@ -270,10 +275,13 @@ impl Membership {
         self.by_id.is_empty()
     }
 
-    /// Returns whether a member votes in place of no other, or is a standby or a lasting learner.
+    /// Returns whether a member has started and no change of its role is outstanding.
+    ///
+    /// This holds for a voter that replaces no other member, for a standby that is not closing, and
+    /// for a member that stays a learner.
     pub fn has_final_role(&self, member: &Member) -> bool {
         let is_promoted =
-            self.pending().is_some_and(|it| it.change.promoted().contains(&member.id));
+            self.pending().is_some_and(|pending| pending.change.promoted().contains(&member.id));
         let is_final = if member.learner {
             member.stays_learner || (member.is_standby && !member.candidacy.is_closing)
         } else {
@@ -291,10 +299,12 @@ impl Membership {
         self.iter().filter(|member| !member.learner).count()
     }
 
-    /// Returns whether all members that have a directory have agreed to a format, and none joins.
+    /// Returns whether all bound members have agreed to a format, and no change is pending.
     pub fn agree_to(&self, format: Format) -> bool {
+        let has_agreed =
+            |member: &Member| member.formats.is_some_and(|formats| formats.contains(format));
         let mut bound = self.iter().filter(|member| member.incarnation.is_some());
-        self.pending.is_none() && bound.all(|it| it.formats.is_some_and(|it| it.contains(format)))
+        self.pending.is_none() && bound.all(has_agreed)
     }
 
     pub fn target_voters(&self) -> usize {
@@ -338,7 +348,10 @@ impl Membership {
     /// Returns whether the list contains all members of the configuration, with their roles.
     pub(super) fn matches(&self, conf: &ConfState) -> bool {
         conf.members().all(|id| self.by_id.contains_key(&id))
-            && self.by_id.iter().all(|(id, it)| *id == it.id && it.learner != conf.is_voter(*id))
+            && self
+                .by_id
+                .iter()
+                .all(|(id, member)| *id == member.id && member.learner != conf.is_voter(*id))
     }
 }
 

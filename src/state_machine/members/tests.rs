@@ -81,7 +81,9 @@ impl TestLog {
         for step in &pending.steps {
             let (ConfStep::Voter(id) | ConfStep::Learner(id) | ConfStep::Remove(id)) = *step;
             conf.learners.retain(|learner| *learner != id);
-            conf.learners.extend(matches!(step, ConfStep::Learner(_)).then_some(id));
+            if matches!(step, ConfStep::Learner(_)) {
+                conf.learners.push(id);
+            }
         }
         if !pending.steps.is_empty() {
             self.machine
@@ -101,8 +103,10 @@ impl TestLog {
         let mut response = self.request(change).response;
         if response == CommandResponse::Unfinished {
             let pending = self.members().pending().unwrap();
-            let is_absent =
-                self.members().get(pending.member).is_some_and(|it| it.incarnation.is_none());
+            let is_absent = self
+                .members()
+                .get(pending.member)
+                .is_some_and(|member| member.incarnation.is_none());
             let refusal = (is_absent && matches!(pending.change, MemberChange::Promote { .. }))
                 .then_some(MemberRejection::TimedOut);
             if refusal.is_none() {
@@ -180,7 +184,7 @@ fn a_removed_member_stays_listed_until_its_change_is_finished() {
     let finished = log.finish(None);
     assert_eq!(finished.origin, Some(origin));
     assert_eq!(finished.response, CommandResponse::MemberChanged(ONE));
-    assert_eq!(log.members().iter().map(|it| it.id).collect::<Vec<_>>(), [TWO, THREE]);
+    assert_eq!(log.members().iter().map(|member| member.id).collect::<Vec<_>>(), [TWO, THREE]);
     assert!(log.restored().members().is_removed(ONE));
     let late = log.apply(&origin, &Command::Compact { revision: crate::Revision::new(1) });
     assert_eq!(late.response, CommandResponse::Rejected(Rejection::NotMember(ONE)));
@@ -274,7 +278,10 @@ fn a_later_replacement_withdraws_the_earlier_one() {
     assert!(log.members().is_removed(first) && log.members().is_removed(second));
     log.promote(third);
     assert!(log.members().is_removed(THREE));
-    assert_eq!(log.members().get(third).map(|it| (it.learner, it.replaces)), Some((false, None)));
+    assert_eq!(
+        log.members().get(third).map(|member| (member.learner, member.replaces)),
+        Some((false, None))
+    );
 }
 
 #[test]
@@ -350,8 +357,11 @@ fn a_plain_restart_is_no_change() {
 
 /// Returns a request for one of the members, or for a removed one.
 fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> MemberChange {
-    let ids: Vec<_> =
-        members.iter().map(|it| it.id).chain(members.removed.keys().last().copied()).collect();
+    let ids: Vec<_> = members
+        .iter()
+        .map(|member| member.id)
+        .chain(members.removed.keys().last().copied())
+        .collect();
     let id = ids[pick % ids.len()];
     let name = format!("n{}", text % 5);
     let address = format!("host:{}", text / 5);
@@ -375,11 +385,12 @@ fn any_change(members: &Membership, (kind, pick, text): (u8, usize, u8)) -> Memb
         10 => MemberChange::Leave { id },
         11 => MemberChange::SetVoters { count: usize::from(text % 5) + 1 },
         14 => {
-            let old = members.get(id).map(|it| it.address.clone()).unwrap_or_default();
+            let old = members.get(id).map(|member| member.address.clone()).unwrap_or_default();
             MemberChange::SwapAddress { id, old, new: address }
         }
         _ => {
-            let replaces = members.iter().filter(|it| it.name == name).last().map(|it| it.id);
+            let namesake = members.iter().filter(|member| member.name == name).last();
+            let replaces = namesake.map(|member| member.id);
             joining(&name, &address, replaces, (id, Incarnation::new(pick as u64 + 100)))
         }
     }
@@ -406,7 +417,8 @@ proptest! {
             if matches!(change, MemberChange::Evict { .. }) {
                 prop_assert_eq!(after.voter_count(), before.voter_count());
             }
-            left.extend(before.iter().map(|it| it.id).filter(|id| after.get(*id).is_none()));
+            let earlier_ids = before.iter().map(|member| member.id);
+            left.extend(earlier_ids.filter(|id| after.get(*id).is_none()));
             prop_assert!(left.iter().all(|id| after.is_removed(*id) && after.get(*id).is_none()));
             for (a, b) in after.iter().flat_map(|a| after.iter().map(move |b| (a, b))) {
                 let is_pair = a.id == b.id || a.replaces == Some(b.id) || b.replaces == Some(a.id);

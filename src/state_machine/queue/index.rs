@@ -1,4 +1,4 @@
-//! The order of the ready jobs, the deadlines and the claims: a pure function of the records.
+//! An index of the ready jobs, the deadlines and the claims. It is derived from the job records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,8 +33,12 @@ impl JobIndex {
 
     pub(super) fn insert(&mut self, key: &[u8], record: &JobRecord, lease: LeaseId) {
         let Some((job, JobPart::State(state))) = JobKey::parse(key) else { return };
-        self.deadlines.extend(record.deadline(state).map(|deadline| (deadline, key.into())));
-        self.claims.extend(claim_tag(state, record).map(|tag| ((lease, tag), key.into())));
+        if let Some(deadline) = record.deadline(state) {
+            self.deadlines.insert((deadline, key.into()));
+        }
+        if let Some(tag) = claim_tag(state, record) {
+            self.claims.insert(((lease, tag), key.into()));
+        }
         if state == JobState::Ready {
             let known = self.ready.get_key_value(job.queue).map(|(queue, _)| queue.clone());
             let queue = known.unwrap_or_else(|| Bytes::copy_from_slice(job.queue));
@@ -84,7 +88,7 @@ impl JobIndex {
         self.deadlines.first().map(|(deadline, key)| (*deadline, &**key))
     }
 
-    /// Returns the key of the claim that a request has made.
+    /// Returns the key of the claim that the request with this lease and tag has made.
     pub(super) fn find_claim(&self, lease: LeaseId, tag: u32) -> Option<&[u8]> {
         let next = self.claims.range(((lease, tag), Box::default())..).next();
         next.filter(|(found, _)| *found == (lease, tag)).map(|(_, key)| &**key)
@@ -99,5 +103,5 @@ impl PartialEq for JobIndex {
 }
 
 fn claim_tag(state: JobState, record: &JobRecord) -> Option<u32> {
-    record.claim.filter(|_| state == JobState::Claimed).map(|(tag, _)| tag)
+    record.claim.filter(|_| state == JobState::Claimed).map(|claim| claim.tag)
 }

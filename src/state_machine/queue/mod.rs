@@ -182,7 +182,8 @@ impl JobCommand {
                          generated ids"
                     )));
                 }
-                check_len("id of a job", id, MAX_ID_BYTES).and(check_span("delay", *delay))
+                check_len("id of a job", id, MAX_ID_BYTES)?;
+                check_span("delay", *delay)
             }
             JobChange::Fail { reason, .. } => check_len("reason", reason, MAX_REASON_BYTES),
             JobChange::Extend { time_limit, .. } => check_span("time limit", *time_limit),
@@ -191,7 +192,7 @@ impl JobCommand {
         }
     }
 
-    /// Returns whether the outcome of the command follows from the fact that it was applied.
+    /// Returns whether the command changes a job whenever it is not rejected.
     pub(super) fn always_changes(&self) -> bool {
         match &self.change {
             JobChange::Enqueue(job) => job.id.is_empty(),
@@ -221,7 +222,8 @@ impl ClaimCommand {
         if self.lease == LeaseId::new(0) {
             return Err(Error::invalid("a claim needs a lease"));
         }
-        check_directory(&self.queue).and(check_span("time limit", self.time_limit))
+        check_directory(&self.queue)?;
+        check_span("time limit", self.time_limit)
     }
 }
 

@@ -104,8 +104,16 @@ pub struct JobRecord {
     pub since: u64,
     /// The last millisecond of a delayed, claimed or done job in its state. 0 if a claim has none.
     pub until: u64,
-    /// The tag and the policy of the request that has claimed the job. Only in a claimed job.
-    pub claim: Option<(u32, RetryPolicy)>,
+    /// `None` unless the job is claimed.
+    pub claim: Option<ClaimTerms>,
+}
+
+/// What the record of a claimed job keeps of the request that has claimed it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClaimTerms {
+    /// See [`ClaimCommand::tag`](super::ClaimCommand::tag).
+    pub tag: u32,
+    pub policy: RetryPolicy,
 }
 
 /// The position of a job among the ready ones. It never changes.
@@ -127,14 +135,16 @@ pub struct RetryPolicy {
 }
 
 impl_encode!(struct JobRecord { order, attempts, id_window, since, until, claim });
+impl_encode!(struct ClaimTerms { tag, policy });
 impl_encode!(struct JobOrder { priority, revision, position });
 impl_encode!(struct RetryPolicy { max_attempts, first_backoff, max_backoff });
 
 impl JobRecord {
-    /// Decodes a record. A malformed one, which only a converted backup can contain, has defaults.
+    /// Decodes a record. Returns the default if it is malformed, as it can be in a converted
+    /// backup.
     pub fn of(kv: &KeyValue) -> Self {
         let bytes = (kv.value_len() <= MAX_PINNED_VALUE_BYTES).then(|| kv.value_bytes());
-        bytes.and_then(|it| decode_all(ByteReader::new(it), "job").ok()).unwrap_or_default()
+        bytes.and_then(|bytes| decode_all(ByteReader::new(bytes), "job").ok()).unwrap_or_default()
     }
 
     pub(super) fn encode(&self) -> BytesMut {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::index::JobIndex;
-use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
+use super::record::{ClaimTerms, JobKey, JobOrder, JobPart, JobRecord, JobState};
 use super::{
     CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobOutcome, NewJob,
     VALUE_LOST, generated_id,
@@ -56,18 +56,17 @@ impl<'s, 'a> JobStep<'s, 'a> {
             JobChange::Cancel { id } => self.cancel(JobKey { queue, id }),
             JobChange::Retry { id } => self.retry(JobKey { queue, id }),
             JobChange::Clear => self.clear(queue),
-            JobChange::Unclaim { lease, tag } => {
-                let key = self.index.find_claim(*lease, *tag).filter(|it| it.starts_with(queue));
-                key.map(Vec::from).map(|key| self.end_with_lease(&key, false)).is_some()
-            }
+            JobChange::Unclaim { lease, tag } => self.unclaim(queue, *lease, *tag),
             JobChange::Ack(claim)
             | JobChange::Fail { claim, .. }
             | JobChange::Extend { claim, .. }
-            | JobChange::Release { claim, .. } => {
-                let job = claim.job(queue);
-                let found = claim.find(queue, &self.step.view());
-                found.map(|kv| self.change_claim(job, &kv, &command.change)).is_some()
-            }
+            | JobChange::Release { claim, .. } => match claim.find(queue, &self.step.view()) {
+                Some(found) => {
+                    self.change_claim(claim.job(queue), &found, &command.change);
+                    true
+                }
+                None => false,
+            },
         };
         JobOutcome { revision: self.step.revision(), position, has_changed }
     }
@@ -86,13 +85,17 @@ impl<'s, 'a> JobStep<'s, 'a> {
             self.fail(job, record, VALUE_MISSING, true);
             return Ok(None);
         };
+
         let until = if time_limit == 0 { 0 } else { self.now + time_limit };
-        let claimed = JobRecord { since: self.now, until, claim: Some((tag, policy)), ..record };
+        let claim = Some(ClaimTerms { tag, policy });
+        let claimed = JobRecord { since: self.now, until, claim, ..record };
         self.put_record(&job.of(JobPart::State(JobState::Claimed)), &claimed, lease);
-        let priority = record.order.priority;
-        let attempts = record.attempts;
-        let has_more = self.index.ready_count(queue) > 0;
-        Ok(Some(ClaimedJob { value, priority, attempts, has_more }))
+        Ok(Some(ClaimedJob {
+            value,
+            priority: record.order.priority,
+            attempts: record.attempts,
+            has_more: self.index.ready_count(queue) > 0,
+        }))
     }
 
     /// Handles the jobs whose deadline has passed, until the step is full.
@@ -122,6 +125,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         }
     }
 
+    /// Adds a job. Returns false if its id is in use.
     fn enqueue(&mut self, queue: &[u8], new: &NewJob, position: u16) -> bool {
         if new.is_duplicate(queue, &self.step.view()) {
             return false;
@@ -130,17 +134,27 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let generated = new.id.is_empty().then(|| generated_id(revision, position));
         let job = JobKey { queue, id: generated.as_ref().map_or(&new.id, String::as_bytes) };
         let order = JobOrder { priority: new.priority, revision, position };
-        // No caller can repeat a generated id.
+        // A generated id need not stay in use, because no caller can enqueue it again.
         let id_window = if generated.is_some() { 0 } else { new.id_window };
         self.step.put(&job.of(JobPart::Value), &new.value, NO_LEASE);
         self.put_waiting(job, JobRecord { order, id_window, ..JobRecord::default() }, new.delay);
         true
     }
 
+    /// Releases the claim that the request with this lease and tag has made, if it still exists.
+    fn unclaim(&mut self, queue: &[u8], lease: LeaseId, tag: u32) -> bool {
+        let found = self.index.find_claim(lease, tag).filter(|key| key.starts_with(queue));
+        let Some(key) = found.map(Vec::from) else { return false };
+        self.end_with_lease(&key, false);
+        true
+    }
+
+    /// Acknowledges, fails, extends or releases a claim. `claim` is its live key.
     fn change_claim(&mut self, job: JobKey<'_>, claim: &KeyValue, change: &JobChange) {
         if let JobChange::Extend { time_limit, .. } = change {
             let record = JobRecord { until: self.now + time_limit, ..JobRecord::of(claim) };
-            return self.put_record(claim.key(), &record, claim.lease());
+            self.put_record(claim.key(), &record, claim.lease());
+            return;
         }
         let record = self.take(job, JobState::Claimed).expect("the caller has found the claim");
         match change {
@@ -152,6 +166,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         }
     }
 
+    /// Deletes the remaining keys of a job whose record was taken. Keeps its id for `id_window`.
     fn finish(&mut self, job: JobKey<'_>, record: JobRecord) {
         self.delete(job.of(JobPart::Value));
         if record.attempts > 0 {
@@ -162,9 +177,10 @@ impl<'s, 'a> JobStep<'s, 'a> {
         }
     }
 
+    /// Counts a failed attempt of a job whose record was taken. The job then waits or is dead.
     fn fail(&mut self, job: JobKey<'_>, record: JobRecord, reason: &[u8], is_permanent: bool) {
         let record = JobRecord { attempts: record.attempts.saturating_add(1), ..record };
-        let policy = record.claim.unwrap_or_default().1;
+        let policy = record.claim.unwrap_or_default().policy;
         self.step.put(&job.of(JobPart::Error), reason, NO_LEASE);
         if is_permanent || record.attempts >= policy.max_attempts {
             self.put_state(job, JobState::Dead, record, 0);
@@ -173,22 +189,32 @@ impl<'s, 'a> JobStep<'s, 'a> {
         }
     }
 
+    /// Deletes a job that is not done. Returns false if there is no such job.
     fn cancel(&mut self, job: JobKey<'_>) -> bool {
-        let mut states = JobState::ALL.into_iter().filter(|state| *state != JobState::Done);
-        let Some(record) = states.find_map(|state| self.take(job, state)) else { return false };
-        self.finish(job, JobRecord { id_window: 0, ..record });
+        for state in JobState::ALL.into_iter().filter(|state| *state != JobState::Done) {
+            if let Some(record) = self.take(job, state) {
+                self.finish(job, JobRecord { id_window: 0, ..record });
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Makes a dead or delayed job ready. Returns false if there is no such job.
+    fn retry(&mut self, job: JobKey<'_>) -> bool {
+        let record = if let Some(dead) = self.take(job, JobState::Dead) {
+            self.delete(job.of(JobPart::Error));
+            JobRecord { attempts: 0, ..dead }
+        } else if let Some(delayed) = self.take(job, JobState::Delayed) {
+            delayed
+        } else {
+            return false;
+        };
+        self.put_waiting(job, record, 0);
         true
     }
 
-    fn retry(&mut self, job: JobKey<'_>) -> bool {
-        let dead = self.take(job, JobState::Dead).map(|record| {
-            self.delete(job.of(JobPart::Error));
-            JobRecord { attempts: 0, ..record }
-        });
-        let record = dead.or_else(|| self.take(job, JobState::Delayed));
-        record.map(|record| self.put_waiting(job, record, 0)).is_some()
-    }
-
+    /// Deletes the first keys of a queue, with their jobs. Returns false if the queue has no keys.
     fn clear(&mut self, queue: &[u8]) -> bool {
         let query = Query { limit: CLEARED_KEYS, ..Query::new(KeyRange::prefix(queue)) };
         let first = self.step.view().query(&query).expect("the newest state is readable").kvs;
@@ -231,7 +257,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
 
     /// Deletes a key. Returns its record, if it had one.
     fn delete(&mut self, key: Bytes) -> Option<JobRecord> {
-        let before = self.step.delete(&KeyRange::key(key)).0.pop()?;
+        let before = self.step.delete(&KeyRange::key(key)).before.pop()?;
         self.index.remove(&before)
     }
 }
@@ -239,8 +265,16 @@ impl<'s, 'a> JobStep<'s, 'a> {
 /// Checks everything that can fail in the job commands of one entry, on the state before it.
 #[derive(Default)]
 pub(in crate::state_machine) struct JobValidator<'c> {
-    /// The number of jobs that the commands so far add to each queue, and their chosen ids.
-    added: BTreeMap<&'c [u8], (u64, BTreeSet<&'c [u8]>)>,
+    /// The jobs that the commands so far add, by the directory of their queue.
+    added: BTreeMap<&'c [u8], AddedJobs<'c>>,
+}
+
+/// The jobs that one entry adds to one queue.
+#[derive(Default)]
+struct AddedJobs<'c> {
+    count: u64,
+    /// The ids that callers have chosen.
+    ids: BTreeSet<&'c [u8]>,
 }
 
 impl<'c> JobValidator<'c> {
@@ -254,9 +288,10 @@ impl<'c> JobValidator<'c> {
             JobChange::Enqueue(job) => self.add(queue, job, view),
             JobChange::Ack(claim)
             | JobChange::Fail { claim, .. }
-            | JobChange::Extend { claim, .. } => {
-                claim.find(queue, view).map(drop).ok_or(Rejection::FenceLost(claim.token))
-            }
+            | JobChange::Extend { claim, .. } => match claim.find(queue, view) {
+                Some(_) => Ok(()),
+                None => Err(Rejection::FenceLost(claim.token)),
+            },
             _ => Ok(()),
         }
     }
@@ -267,9 +302,13 @@ impl<'c> JobValidator<'c> {
         job: &'c NewJob,
         view: &MvccView<'_>,
     ) -> Result<(), Rejection> {
-        let (added, ids) = self.added.entry(queue).or_default();
-        if !job.id.is_empty() && (!ids.insert(&job.id) || job.is_duplicate(queue, view)) {
-            return Ok(());
+        let added = self.added.entry(queue).or_default();
+        if !job.id.is_empty() {
+            let is_first_use = added.ids.insert(&job.id);
+            if !is_first_use || job.is_duplicate(queue, view) {
+                // A duplicate adds no job, so the maximum length does not apply to it.
+                return Ok(());
+            }
         }
         if let Some(limit) = job.max_len {
             let count = |part: JobPart| {
@@ -278,11 +317,11 @@ impl<'c> JobValidator<'c> {
                 page.expect("the newest state is readable").count
             };
             let len = count(JobPart::Value).saturating_sub(count(JobPart::State(JobState::Dead)));
-            if len + *added >= limit {
-                return Err(Rejection::QueueFull { len: len + *added, limit });
+            if len + added.count >= limit {
+                return Err(Rejection::QueueFull { len: len + added.count, limit });
             }
         }
-        *added += 1;
+        added.count += 1;
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::record::JobOrder;
+use super::record::{ClaimTerms, JobOrder};
 use super::*;
 use crate::base::entry::{Entry, EntryKind};
 use crate::base::ids::{BootId, Incarnation, NodeId};
@@ -177,7 +177,7 @@ proptest! {
         let mut tester = QueueTester::new(100);
         let queue = directory("", "q");
         for (part, value) in records {
-            let part = JobState::ALL.get(part).map_or(JobPart::Value, |it| JobPart::State(*it));
+            let part = JobState::ALL.get(part).copied().map_or(JobPart::Value, JobPart::State);
             tester.0.corrupt(&JobKey { queue: &queue, id: b"a" }.of(part), &value);
         }
         let mut tester = tester.restored();
@@ -202,7 +202,7 @@ fn the_largest_record_stays_in_memory() {
         id_window: u32::MAX,
         since: MAX_CLOCK_MS,
         until: MAX_CLOCK_MS + MAX_TTL_MS,
-        claim: Some((u32::MAX, policy)),
+        claim: Some(ClaimTerms { tag: u32::MAX, policy }),
     };
     assert!(record.encode().len() <= MAX_PINNED_VALUE_BYTES);
 }
@@ -310,12 +310,12 @@ fn a_range_deletion_skips_reserved_keys_in_all_scopes() {
     let cases =
         [(KeyRange::all(), 12), (KeyRange::prefix("b/"), 3), (("a/1".."c/1").into(), 6), (own, 1)];
     for ((range, count), max_changes) in
-        cases.iter().flat_map(|it| [1, 2, 3, 100].map(|max| (it, max)))
+        cases.iter().flat_map(|case| [1, 2, 3, 100].map(|max| (case, max)))
     {
         let mut tester = QueueTester::new(max_changes);
         for scope in ["", "a/", "b/", "c/"] {
             let data =
-                [&b"0"[..], b"1", b"\xff\xff"].map(|it| [scope.as_bytes(), it].concat().into());
+                [&b"0"[..], b"1", b"\xff\xff"].map(|name| [scope.as_bytes(), name].concat().into());
             for key in data.into_iter().chain([lock(scope)]) {
                 tester.apply(&Command::Put(PutCommand::new(key, Bytes::new())));
             }

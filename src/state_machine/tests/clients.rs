@@ -89,7 +89,7 @@ fn every_member_computes_the_whole_response_for_a_client() {
         let applied = propose(&mut machine, 1, &txn, sequence);
         let CommandResponse::Txn(response) = applied.response else { panic!() };
         assert_eq!(response.responses.len(), count);
-        assert_eq!(applied.client.is_some_and(|it| it.returns_data), count > 0);
+        assert_eq!(applied.client.is_some_and(|write| write.returns_data), count > 0);
     }
 }
 
@@ -104,7 +104,10 @@ fn the_response_to_a_restored_command_is_not_whole() {
     assert_eq!(propose(&mut machine, 1, &delete, Some(1)).response, CommandResponse::Unfinished);
     for (mut machine, is_whole) in [(restored(&machine.snapshot()), false), (machine, true)] {
         let applied = propose(&mut machine, 2, &Command::Continue, None);
-        assert_eq!(applied.client.map(|it| (it.sequence, it.returns_data)), Some((1, is_whole)));
+        assert_eq!(
+            applied.client.map(|write| (write.sequence, write.returns_data)),
+            Some((1, is_whole))
+        );
     }
 }
 

@@ -292,7 +292,8 @@ impl goldenscript::Runner for MachineScriptRunner {
             "raw" => {
                 let hex = args.next_pos().ok_or("raw needs bytes")?;
                 let digits: Vec<_> = hex.chars().filter_map(|digit| digit.to_digit(16)).collect();
-                let bytes = digits.chunks(2).map(|pair| pair.iter().fold(0, |sum, d| sum * 16 + d));
+                let bytes =
+                    digits.chunks(2).map(|pair| pair.iter().fold(0, |sum, digit| sum * 16 + digit));
                 let data = bytes.map(u8::try_from).collect::<Result<Vec<_>, _>>()?.into();
                 let position = self.entry_at(EntryKind::Normal, &mut args)?;
                 self.apply(&Entry { data, ..position })
@@ -379,18 +380,12 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> MachineScriptRe
             let requested_at = Index::new(args.next_pos().ok_or("finish needs an index")?.parse()?);
             Ok(Command::FinishChange { requested_at, refusal: None, secret: 0 })
         }
-        name => parse_other_command(name, args),
-    }
-}
-
-fn parse_other_command(
-    name: &str,
-    args: &mut ArgumentConsumer<'_>,
-) -> MachineScriptResult<Command> {
-    let mut next = || args.next_pos().map(|text| Bytes::copy_from_slice(text.as_bytes()));
-    match name {
-        "open" => Ok(Command::OpenOrigin { name: next().unwrap_or_default() }),
-        "set" => Ok(Command::SetAttributes([(next().ok_or("set needs a key")?, next())].into())),
+        "open" => Ok(Command::OpenOrigin { name: args.next_pos().map(bytes).unwrap_or_default() }),
+        "set" => {
+            let key = args.next_pos().map(bytes).ok_or("set needs a key")?;
+            let value = args.next_pos().map(bytes);
+            Ok(Command::SetAttributes([(key, value)].into()))
+        }
         name => parse_lease_command(name, args),
     }
 }

@@ -55,12 +55,14 @@ impl TxnCommand {
             );
             return Err(Error::new(ErrorKind::TooLarge, text));
         }
-        let result = write_set(&self.success).and_then(|_| write_set(&self.failure));
-        result.map(drop).map_err(|DuplicateWrite(key)| {
-            let key = key.get(prefix_len..).unwrap_or_default().escape_ascii();
-            let text = format!("the key \"{key}\" is written twice in one transaction");
-            Error::new(ErrorKind::DuplicateKey, text)
-        })
+        for branch in [&self.success, &self.failure] {
+            if let Err(DuplicateWrite(key)) = write_set(branch) {
+                let key = key.get(prefix_len..).unwrap_or_default().escape_ascii();
+                let text = format!("the key \"{key}\" is written twice in one transaction");
+                return Err(Error::new(ErrorKind::DuplicateKey, text));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the number of conditions and operations at all levels.
@@ -83,7 +85,9 @@ impl TxnCommand {
             );
             return Err(Error::new(ErrorKind::TooLarge, text));
         };
-        self.compares.iter().try_for_each(|CompareCondition { range, .. }| range.check())?;
+        for CompareCondition { range, .. } in &self.compares {
+            range.check()?;
+        }
         for op in self.success.iter().chain(&self.failure) {
             match op {
                 OpCommand::Range(query) => query.check()?,
@@ -110,8 +114,9 @@ impl TxnCommand {
 #[derive(Default)]
 struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
-    /// The deleted ranges by their first key. None ends before one that starts earlier, so only the
-    /// last one that starts at or before a key can contain it.
+    /// The deleted ranges by their first key. No range lies within another. To find out whether a
+    /// key is deleted, it is therefore enough to check the last range that starts at or before that
+    /// key.
     deletes: BTreeMap<&'a [u8], &'a KeyRange>,
 }
 
@@ -124,7 +129,8 @@ impl<'a> WriteSet<'a> {
     /// Fails if one operation puts a key that another one puts or deletes. Deletes may overlap.
     fn add(&mut self, other: Self) -> Result<(), DuplicateWrite<'a>> {
         let duplicate = other.puts.iter().find(|key| {
-            self.puts.contains(*key) || self.last_delete(key).is_some_and(|it| it.contains(key))
+            self.puts.contains(*key)
+                || self.last_delete(key).is_some_and(|range| range.contains(key))
         });
         let duplicate = duplicate.copied().or_else(|| {
             other.deletes.values().find_map(|range| {
@@ -142,7 +148,9 @@ impl<'a> WriteSet<'a> {
     fn merge(&mut self, other: Self) {
         // `append` would rebuild the whole set for each operation.
         self.puts.extend(other.puts);
-        other.deletes.into_values().for_each(|range| self.add_delete(range));
+        for range in other.deletes.into_values() {
+            self.add_delete(range);
+        }
     }
 
     fn add_delete(&mut self, range: &'a KeyRange) {
@@ -164,7 +172,10 @@ impl<'a> WriteSet<'a> {
     }
 }
 
-/// Returns a value that orders ranges by their end: no end, a key, and whether it is included.
+/// Returns a sort key that orders ranges by their end.
+///
+/// Its parts are whether the range is unbounded, the key at its end, and whether the range includes
+/// that key.
 fn end_of(range: &KeyRange) -> (bool, &[u8], bool) {
     match (range.single(), range.end()) {
         (Some(key), _) => (false, key, true),
@@ -179,7 +190,9 @@ fn write_set(ops: &[OpCommand]) -> Result<WriteSet<'_>, DuplicateWrite<'_>> {
         let mut writes = WriteSet::default();
         match op {
             OpCommand::Range(_) | OpCommand::Job(_) => {}
-            OpCommand::Put(put) => drop(writes.puts.insert(put.key.as_ref())),
+            OpCommand::Put(put) => {
+                writes.puts.insert(put.key.as_ref());
+            }
             OpCommand::Delete(delete) => writes.add_delete(&delete.range),
             OpCommand::Txn(txn) => {
                 writes = write_set(&txn.success)?;

@@ -36,14 +36,15 @@ impl From<Rejection> for PlanError {
     }
 }
 
-/// The progress of step 1 of the module documentation. The default has not started.
+/// The progress in choosing the branches (step 1 in `txn/mod.rs`). The default has not started.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Decision {
     /// The chosen branches, in the order in which the transaction reaches them. True is `success`.
     pub(super) path: Vec<bool>,
-    /// The number of conditions that are known to hold, of the next transaction without a branch.
+    /// For the next transaction whose branch is not chosen: how many of its conditions hold so far.
     holding: usize,
-    /// The next condition holds for the live keys up to this one, which is one of them.
+    /// If a step has ended within the range of a condition: the last live key that it examined. The
+    /// condition holds for all keys up to and including this one.
     last_key: Option<Vec<u8>>,
     /// The cost of all steps so far.
     cost: usize,
@@ -55,7 +56,7 @@ pub(super) struct DecisionStep<'a> {
     pub(super) attributes: &'a AttributeTable,
     /// The number of keys that the step may still examine.
     pub(super) budget: &'a mut usize,
-    /// If it is waiting after the step, the step was only a trial, and its result is not valid.
+    /// The values on disk. If some are missing after the step, its result is not valid.
     pub(super) values: &'a mut StubValues,
 }
 
@@ -81,10 +82,10 @@ impl Decision {
         step: &mut DecisionStep<'_>,
     ) -> Result<bool, ReadError> {
         if *position == self.path.len() {
-            let succeeded = self.evaluate(&txn.compares, step)?;
-            self.path.extend(succeeded);
+            let Some(succeeded) = self.evaluate(&txn.compares, step)? else { return Ok(false) };
+            self.path.push(succeeded);
         }
-        let Some(&succeeded) = self.path.get(*position) else { return Ok(false) };
+        let succeeded = self.path[*position];
         *position += 1;
         for op in txn.branch(succeeded) {
             if let OpCommand::Txn(nested) = op
@@ -122,8 +123,10 @@ impl Decision {
             return Ok(None);
         }
         let after = self.last_key.take();
-        // The limit must not depend on the size of the steps, so only the first lookup counts.
+        // Only the first lookup of a condition counts, so that the total cost, which `MAX_TXN_KEYS`
+        // limits, does not depend on the size of the steps.
         let mut cost = if after.is_none() { LOOKUP_COST } else { 0 };
+        // Whether the condition holds for all keys so far, or `None` before the first key.
         let mut all = after.is_some().then_some(true);
         if let CompareTarget::Attribute(value) = &compare.target {
             let stored = step.attributes.first_value(&compare.range);
@@ -150,11 +153,13 @@ impl Decision {
                 ControlFlow::Continue(())
             })?;
         }
+
         self.cost += cost;
         *step.budget = step.budget.saturating_sub(cost);
         // A range without live keys is treated as one missing key.
-        let holds =
-            all.unwrap_or_else(|| compare.order_of(None).is_some_and(|it| compare.accepts(it)));
+        let holds = all.unwrap_or_else(|| {
+            compare.order_of(None).is_some_and(|ordering| compare.accepts(ordering))
+        });
         Ok(self.last_key.is_none().then_some(holds))
     }
 }

@@ -205,7 +205,7 @@ impl TxnCommand {
 }
 
 impl OpCommand {
-    /// Returns whether the response to the operation follows from its revision.
+    /// Returns whether the response to the operation can be rebuilt from the revision alone.
     pub(super) fn is_plain(&self) -> bool {
         match self {
             Self::Put(put) => !put.prev,
@@ -229,7 +229,10 @@ impl TxnCommand {
     /// Attributes are not published to readers, so a condition on them needs a log entry.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, OpCommand::Range(_)))
-            && !self.compares.iter().any(|it| matches!(it.target, CompareTarget::Attribute(_)))
+            && !self
+                .compares
+                .iter()
+                .any(|compare| matches!(compare.target, CompareTarget::Attribute(_)))
     }
 
     /// Visits the lease of each put in both branches, at any depth. 0 is no lease.

@@ -123,6 +123,7 @@ impl ReadInSteps for TxnCommand {
         view: &MvccView<'_>,
         budget: &mut usize,
     ) -> Result<Option<TxnCommandResponse>, ReadError> {
+        // Choose the branch on a copy, which is discarded if values must be read from disk first.
         let attributes = &AttributeTable::default();
         let mut trial = decision.clone();
         values.start_trial();
@@ -136,6 +137,7 @@ impl ReadInSteps for TxnCommand {
             PlanError::Read(error) => error,
             PlanError::Rejected(rejection) => ReadError::Unreadable(rejection.into()),
         })?;
+
         let Some(&succeeded) = decision.path.first() else { return Ok(None) };
         let revision = view.revision();
         for query in queries(self.branch(succeeded)).skip(responses.len()) {

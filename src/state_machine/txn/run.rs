@@ -15,7 +15,7 @@ use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, ReadError};
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::queue::{JobContext, JobStep, JobValidator};
 use crate::state_machine::reserved::protected_prefix;
-use crate::state_machine::unfinished::{ChangeStep, LOOKUP_COST};
+use crate::state_machine::unfinished::{ChangeStep, DeletedKeys, LOOKUP_COST};
 use crate::state_machine::{AttributeTable, CommandResponse, Rejection};
 
 /// Checks that a put can attach a key to a lease.
@@ -92,12 +92,16 @@ impl DeleteCommand {
         loop {
             let range = progress.rest.as_ref().unwrap_or(&self.range);
             let skipped = self.find_protected(range, step);
-            let until_skipped = skipped.as_ref().map(|it| (range.start()..it.start()).into());
-            let (before, is_complete) = step.delete(until_skipped.as_ref().unwrap_or(range));
+            let until_skipped =
+                skipped.as_ref().map(|skipped| (range.start()..skipped.start()).into());
+            let DeletedKeys { before, is_complete } =
+                step.delete(until_skipped.as_ref().unwrap_or(range));
             progress.count += before.len() as u64;
             if self.prev && !progress.skips_prev {
                 progress.prev.extend(before);
             }
+
+            // If the deletion has reached protected keys, continue after them.
             let next = skipped.as_ref().filter(|_| is_complete).and_then(KeyRange::end);
             let Some(next) = next.map(Bytes::copy_from_slice) else { return is_complete };
             progress.rest = Some(match self.range.end() {
@@ -112,7 +116,7 @@ impl DeleteCommand {
         }
     }
 
-    /// Returns the next keys to skip, if the step can reach them.
+    /// Returns the first range of protected keys in `range`, if this step can delete that far.
     fn find_protected(&self, range: &KeyRange, step: &ChangeStep<'_>) -> Option<KeyRange> {
         if range.single().is_some() {
             return None;
@@ -134,7 +138,7 @@ impl DeleteCommand {
 }
 
 impl TxnCommand {
-    /// Checks that the chosen branches can run: step 2 of the module documentation.
+    /// Checks that the chosen branches can run: step 2 in `txn/mod.rs`.
     fn validate<'t>(
         &'t self,
         path: &mut impl Iterator<Item = bool>,
@@ -142,13 +146,17 @@ impl TxnCommand {
         check_lease: LeaseCheck<'_>,
         jobs: &mut JobValidator<'t>,
     ) -> Result<(), PlanError> {
-        self.branch(path.next() == Some(true)).iter().try_for_each(|op| match op {
-            OpCommand::Range(query) => validate_read(query, view),
-            OpCommand::Put(put) => Ok(put.validate(view, check_lease)?),
-            OpCommand::Delete(_) => Ok(()),
-            OpCommand::Job(job) => Ok(jobs.validate(job, view)?),
-            OpCommand::Txn(txn) => txn.validate(path, view, check_lease, jobs),
-        })
+        let succeeded = path.next() == Some(true);
+        for op in self.branch(succeeded) {
+            match op {
+                OpCommand::Range(query) => validate_read(query, view)?,
+                OpCommand::Put(put) => put.validate(view, check_lease)?,
+                OpCommand::Delete(_) => {}
+                OpCommand::Job(job) => jobs.validate(job, view)?,
+                OpCommand::Txn(txn) => txn.validate(path, view, check_lease, jobs)?,
+            }
+        }
+        Ok(())
     }
 }
 
@@ -156,16 +164,30 @@ impl TxnCommand {
 #[derive(Debug)]
 pub(in super::super) struct TxnRun {
     /// The transaction, until its branches are chosen.
-    undecided: Option<(TxnCommand, Decision)>,
+    undecided: Option<UndecidedTxn>,
     /// For each branch that is not entered yet, in order, whether it is `success`.
     path: std::vec::IntoIter<bool>,
     /// The running branches: that of the transaction, and those of nested transactions.
     branches: Vec<RunningBranch>,
     /// The deletion that the last entry did not complete.
-    deletion: Option<(DeleteCommand, DeleteProgress)>,
+    deletion: Option<RunningDeletion>,
     /// The number of enqueues so far. A transaction has at most 65,536 operations.
     enqueues: u16,
     with_responses: bool,
+}
+
+/// A transaction whose branches are not all chosen, and the choices so far.
+#[derive(Debug)]
+struct UndecidedTxn {
+    txn: TxnCommand,
+    decision: Decision,
+}
+
+/// A deletion in a transaction that has begun, and the keys that it has deleted so far.
+#[derive(Debug)]
+struct RunningDeletion {
+    delete: DeleteCommand,
+    progress: DeleteProgress,
 }
 
 /// The operations of a branch that are not complete, and the response so far.
@@ -178,9 +200,14 @@ struct RunningBranch {
 impl TxnRun {
     /// Prepares a transaction. Without `with_responses`, it skips reads and returns no responses.
     pub(in super::super) fn new(txn: TxnCommand, with_responses: bool) -> Self {
-        let undecided = Some((txn, Decision::default()));
-        let path = Vec::new().into_iter();
-        Self { undecided, path, branches: Vec::new(), deletion: None, enqueues: 0, with_responses }
+        Self {
+            undecided: Some(UndecidedTxn { txn, decision: Decision::default() }),
+            path: Vec::new().into_iter(),
+            branches: Vec::new(),
+            deletion: None,
+            enqueues: 0,
+            with_responses,
+        }
     }
 
     /// Continues the transaction. Returns the response if it is complete or rejected.
@@ -195,11 +222,11 @@ impl TxnRun {
         attributes: &AttributeTable,
         values: &mut StubValues,
     ) -> Result<Option<CommandResponse>> {
-        if let Some((txn, mut decision)) = self.undecided.take() {
+        if let Some(UndecidedTxn { txn, mut decision }) = self.undecided.take() {
             match plan(&txn, &mut decision, step, attributes, values) {
                 Ok(true) => {}
                 Ok(false) => {
-                    self.undecided = Some((txn, decision));
+                    self.undecided = Some(UndecidedTxn { txn, decision });
                     return Ok(None);
                 }
                 Err(PlanError::Rejected(rejection)) => {
@@ -221,7 +248,7 @@ impl TxnRun {
         mut budget: usize,
         values: &mut StubValues,
     ) {
-        let Some((txn, decision)) = &self.undecided else { return };
+        let Some(UndecidedTxn { txn, decision }) = &self.undecided else { return };
         let mut trial = decision.clone();
         let budget = &mut budget;
         let result = trial.step(txn, &mut DecisionStep { view, attributes, budget, values });
@@ -230,22 +257,23 @@ impl TxnRun {
         }
     }
 
-    /// Runs more operations: step 3 of the module documentation.
+    /// Runs more operations: step 3 in `txn/mod.rs`.
     fn run_ops(
         &mut self,
         step: &mut ChangeStep<'_>,
         jobs: &mut JobContext<'_>,
     ) -> Result<Option<TxnCommandResponse>> {
         loop {
-            if let Some((delete, mut progress)) = self.deletion.take() {
+            if let Some(RunningDeletion { delete, mut progress }) = self.deletion.take() {
                 if step.is_full() || !delete.run(step, &mut progress) {
-                    self.deletion = Some((delete, progress));
+                    self.deletion = Some(RunningDeletion { delete, progress });
                     return Ok(None);
                 }
                 let revision = step.revision();
                 let DeleteProgress { count, prev, .. } = progress;
                 self.respond(|| Some(OpCommandResponse::Deleted { revision, count, prev }));
             }
+
             let Some(branch) = self.branches.last_mut() else {
                 return Err(Error::corrupt("a transaction has no branch to run"));
             };
@@ -283,7 +311,8 @@ impl TxnRun {
                 self.respond(|| Some(OpCommandResponse::Put { revision: step.revision(), prev }));
             }
             OpCommand::Delete(delete) => {
-                self.deletion = Some((delete, DeleteProgress::new(self.with_responses)));
+                let progress = DeleteProgress::new(self.with_responses);
+                self.deletion = Some(RunningDeletion { delete, progress });
             }
             OpCommand::Txn(txn) => self.enter(txn, &step.view())?,
             OpCommand::Job(job) => {
@@ -332,12 +361,11 @@ fn plan(
     let mut budget = step.keys_left();
     let is_decided =
         decision.step(txn, &mut DecisionStep { view, attributes, budget: &mut budget, values });
-    assert!(
-        !std::mem::take(values).is_waiting(),
-        "the values are read before the entry is applied"
-    );
+    assert!(!values.is_waiting(), "the values are read before the entry is applied");
+    *values = StubValues::default();
     let is_decided = is_decided?;
     step.count_examined(step.keys_left() - budget);
+
     if is_decided {
         let check_lease = |key: &[u8], id| step.check_lease(key, id);
         let path = &mut decision.path.iter().copied();

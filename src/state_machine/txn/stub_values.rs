@@ -16,8 +16,10 @@ use crate::mvcc::{KeyRange, KeyValue, MvccView, Position, Record, VALUE_BATCH_BY
 /// What the current step of a transaction knows about values on disk, and what it still needs.
 #[derive(Debug, Default)]
 pub(in super::super) struct StubValues {
-    /// The order of the value of a stub and the target of a condition. A trial can take other
-    /// branches than the real step, so the place of a condition does not identify its target.
+    /// The results of comparisons, by the position of the stub and the compared target.
+    ///
+    /// The target itself is part of the key, because a trial can take other branches than the real
+    /// step, and so meet the conditions in another order.
     orders: BTreeMap<(Position, Bytes), Ordering>,
     /// The stubs to read next, each with its target, or `None` if a put keeps it.
     wanted: Vec<(KeyValue, Option<Bytes>)>,
@@ -63,7 +65,8 @@ impl StubValues {
 
     /// Forgets what the last trial has needed, before the next one.
     pub(in super::super) fn start_trial(&mut self) {
-        (self.wanted, self.wanted_bytes) = Default::default();
+        self.wanted = Vec::new();
+        self.wanted_bytes = 0;
     }
 
     pub(in super::super) fn missing(&self) -> Vec<KeyValue> {
@@ -91,8 +94,10 @@ impl StubValues {
 impl TxnCommand {
     /// Appends the keys whose values the transaction can need, in any branch and at any depth.
     pub(in super::super) fn collect_needed(&self, ranges: &mut Vec<KeyRange>) {
-        let compared =
-            self.compares.iter().filter(|it| matches!(it.target, CompareTarget::Value(_)));
+        let compared = self
+            .compares
+            .iter()
+            .filter(|compare| matches!(compare.target, CompareTarget::Value(_)));
         ranges.extend(compared.map(|compare| compare.range.clone()));
         for op in self.success.iter().chain(&self.failure) {
             match op {

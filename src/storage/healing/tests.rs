@@ -60,10 +60,14 @@ impl TestDirs {
         prepare(&dirs)?;
         let snapshot =
             InitialSnapshot { header: test_header(1, 1), sections: Box::new(sections(1)) };
-        let incarnation = Incarnation::new(2);
-        let initial_snapshot = Some(snapshot);
-        let new = Bootstrap { node: NEW, incarnation, initial_snapshot, ..test_bootstrap() };
-        dirs.create(new, &mut EntryCollector::default()).map(drop)
+        let new = Bootstrap {
+            node: NEW,
+            incarnation: Incarnation::new(2),
+            initial_snapshot: Some(snapshot),
+            ..test_bootstrap()
+        };
+        dirs.create(new, &mut EntryCollector::default())?;
+        Ok(())
     }
 
     fn files(&self, is_selected: impl Fn(&str) -> bool) -> FileContents {
@@ -100,7 +104,8 @@ impl TestDirs {
         let mut owners = BTreeSet::new();
         change(&complete).unwrap();
         let operations = complete.disk.counters().operations;
-        for (stop, seed) in (0..=operations).flat_map(|stop| (0..16).map(move |it| (stop, it))) {
+        for (stop, seed) in (0..=operations).flat_map(|stop| (0..16).map(move |seed| (stop, seed)))
+        {
             let dirs = self.fork();
             let mut rng = SimRng::new(Seed::new(stop << 32 | seed));
             dirs.disk.plan(Plan::StopAt(stop));
@@ -113,7 +118,7 @@ impl TestDirs {
             if seed % 8 > 1 {
                 // The power also fails during the next start.
                 dirs.disk.plan(Plan::StopAt(rng.below(12)));
-                drop(dirs.lock());
+                let _ = dirs.lock();
                 dirs.disk.crash(&mut rng);
             }
             dirs.disk.plan(Plan::Nothing);
@@ -191,8 +196,10 @@ fn a_second_set_replaces_only_the_first_one_of_the_same_cluster() {
     for cluster in [CLUSTER, other, CLUSTER] {
         sets.push(dirs.data());
         dirs.replace(|dirs| dirs.set_aside(cluster)).unwrap();
-        // The boot count makes the identities differ.
-        (0..sets.len()).for_each(|_| dirs.assert_new_member());
+        // Each check opens the member, so each set gets an identity with another boot count.
+        for _ in 0..sets.len() {
+            dirs.assert_new_member();
+        }
         let kept = if sets.len() < 3 { &sets[0] } else { &sets[2] };
         assert!(dirs.aside(CLUSTER) == *kept, "after {} sets", sets.len());
     }

@@ -1,15 +1,15 @@
 //! Collects the records of a snapshot from another member, except those that this member has.
 //!
 //! This member has all records up to its own revision, unless it has freed them. A record that it
-//! has freed is garbage in every later state too. So it needs only the listed records after its
-//! revision. The list tells which of the older ones are gone, even if it never saw their deletion.
+//! has freed is garbage in every later state too. So the member needs only the listed records
+//! after its revision. The list of the snapshot shows which older records are gone, even if the
+//! member never saw their deletion.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::directory::HistoryDir;
 use super::file::HistoryFile;
-
 use super::list::RecordList;
 use super::writer::HistoryWriter;
 use super::{HistoryFiles, SnapshotHeader, load, save};
@@ -34,9 +34,11 @@ pub struct CatchUp {
     wanted: PositionCursor,
     /// The files and the writer have all records before this position.
     next: Position,
-    /// The records that this member had at the start, and the position after them. Its files can
-    /// have more, such as an old version whose tombstone it has freed without saving it.
-    own: (PositionList, Position),
+    /// The records that this member had at the start. Its files can have more, such as an old
+    /// version whose tombstone the member has freed without saving it.
+    own_positions: PositionList,
+    /// The position after the records that this member had at the start.
+    own_end: Position,
     /// The records whose values the sender has lost.
     lost: Vec<Position>,
     files: Vec<Arc<HistoryFile>>,
@@ -45,10 +47,13 @@ pub struct CatchUp {
 }
 
 impl CatchUp {
-    /// Continues `earlier` if it has more than this member's own history `base`, or starts anew.
+    /// Continues the interrupted catch-up `earlier`, or starts from this member's history `base`.
+    ///
+    /// `earlier` is used if it has come at least as far as `base`, and is not for a later snapshot.
     pub(super) fn start(
         dir: &Arc<HistoryDir>,
-        (header, list): (SnapshotHeader, RecordList),
+        header: SnapshotHeader,
+        list: RecordList,
         earlier: Option<Self>,
         base: Option<&PinnedHistory>,
     ) -> Result<Self> {
@@ -63,9 +68,12 @@ impl CatchUp {
             return Ok(Self { header, list, wanted, ..earlier });
         }
         wanted.seek(base_end);
-        let saved = base.and_then(PinnedHistory::files).map(|it| &HistoryFiles::of(&**it).files);
-        let appended = base.map(|base| save::append(dir, base)).transpose()?;
-        let own = base.map(PinnedHistory::positions).unwrap_or_default();
+        let saved =
+            base.and_then(PinnedHistory::files).map(|files| &HistoryFiles::of(&**files).files);
+        let appended = match base {
+            Some(base) => Some(save::append(dir, base)?),
+            None => None,
+        };
         Ok(Self {
             sender_bytes: 0,
             own_bytes: base.and_then(PinnedHistory::files).map(|files| files.record_bytes()),
@@ -74,7 +82,8 @@ impl CatchUp {
             list,
             wanted,
             next: base_end,
-            own: (own, base_end),
+            own_positions: base.map(PinnedHistory::positions).unwrap_or_default(),
+            own_end: base_end,
             lost: Vec::new(),
             files: saved.into_iter().chain(&appended).flatten().cloned().collect(),
             writer: HistoryWriter::new(dir),
@@ -108,7 +117,10 @@ impl CatchUp {
                 return Err(Error::invalid(format!("the sender lacks the record ({main},{sub})")));
             };
             self.writer.push(&record)?;
-            self.lost.extend(self.wanted.next().filter(|_| record.is_stub()));
+            self.wanted.next();
+            if record.is_stub() {
+                self.lost.push(record.position());
+            }
             self.next = record.next_position();
         }
         Ok(())
@@ -119,14 +131,16 @@ impl CatchUp {
         let files = [self.files, self.writer.finish()?].concat();
         self.dir.sync()?;
         let entries = files.iter().map(|file| file.entry.clone()).collect();
-        let mut own = self.own.0.iter();
-        let own_end = self.own.1;
+        let mut own = self.own_positions.iter();
+        let own_end = self.own_end;
         let is_kept = &mut |position| position >= own_end || own.seek(position);
         let mvcc = load::load(&self.dir, &self.header, entries, &self.list, is_kept, budget)?;
-        // This read records the lost values as damage, so that the member asks the others for them.
+
+        // Read the values that the sender had lost. The read fails, and records them as damage, so
+        // that this member asks the other members for them.
         let files = mvcc.files().expect("it was loaded");
         let ignore = &mut |_, _: &_, _| ControlFlow::Continue(());
-        drop(HistoryFiles::of(&*files).read_records(&self.lost, ReadPattern::Sequential, ignore));
+        let _ = HistoryFiles::of(&*files).read_records(&self.lost, ReadPattern::Sequential, ignore);
         Ok(mvcc)
     }
 }

@@ -11,10 +11,9 @@ use parking_lot::{Mutex, RwLock};
 use super::super::{DirFormat, corrupt_error, io_context, io_error, list};
 use super::file::span_len;
 use super::format::intact_frame;
-use crate::error::{Error, Result};
-
 use crate::base::vec_map::{VecMap, VecSet};
 use crate::base::vfs::{OpenMode, Vfs, VfsFile};
+use crate::error::{Error, Result};
 
 /// The maximum number of files that stay open. With files of full size, these have 8 GiB.
 const MAX_OPEN_FILES: usize = 128;
@@ -52,15 +51,18 @@ impl HistoryDir {
     /// Returns the claim on a file, which need not exist.
     pub(super) fn claim(self: &Arc<Self>, id: u64) -> Arc<FileClaim> {
         let mut state = self.state.lock();
-        state.claims.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let dir = Arc::clone(self);
-            let path = self.path(id);
-            let handle = RwLock::default();
-            let claim = Arc::new(FileClaim { dir, id, path, handle });
-            state.claims.insert(id, Arc::downgrade(&claim));
-            state.last_id = state.last_id.max(id);
-            claim
-        })
+        if let Some(claim) = state.claims.get(&id).and_then(Weak::upgrade) {
+            return claim;
+        }
+        let claim = Arc::new(FileClaim {
+            dir: Arc::clone(self),
+            id,
+            path: self.path(id),
+            handle: RwLock::default(),
+        });
+        state.claims.insert(id, Arc::downgrade(&claim));
+        state.last_id = state.last_id.max(id);
+        claim
     }
 
     /// Creates a file with a new id.
@@ -90,10 +92,16 @@ impl HistoryDir {
         if ids.is_empty() {
             return Ok(());
         }
-        // A snapshot that listed them must not come back after a power failure.
+        // Make the removal of old snapshots durable first. Otherwise a power failure could bring
+        // back a snapshot whose history files are gone.
         self.sync()?;
-        let remove = |path: PathBuf| self.vfs.remove(&path).map_err(io_context("remove", &path));
-        ids.iter().map(|id| remove(self.path(*id))).fold(Ok(()), Result::and)
+        let mut result = Ok(());
+        for id in ids.iter() {
+            let path = self.path(*id);
+            let removed = self.vfs.remove(&path).map_err(io_context("remove", &path));
+            result = result.and(removed);
+        }
+        result
     }
 
     pub(super) fn free_bytes(&self) -> u64 {
@@ -116,7 +124,9 @@ impl HistoryDir {
     /// Closes all handles. A later read opens its file again.
     pub(super) fn close_files(&self) {
         let open = std::mem::take(&mut self.state.lock().open);
-        open.iter().filter_map(Weak::upgrade).for_each(|claim| claim.close());
+        for claim in open.iter().filter_map(Weak::upgrade) {
+            claim.close();
+        }
     }
 }
 
@@ -140,10 +150,15 @@ impl FileClaim {
         let replaced = self.handle.write().replace(Arc::clone(&handle));
         let mut state = self.dir.state.lock();
         state.open.retain(|claim| claim.strong_count() > 0);
-        state.open.extend(replaced.is_none().then(|| Arc::downgrade(self)));
-        let oldest = (state.open.len() > MAX_OPEN_FILES).then(|| state.open.pop_front());
+        // If another thread has opened the file meanwhile, that thread adds it to the list.
+        if replaced.is_none() {
+            state.open.push_back(Arc::downgrade(self));
+        }
+        let oldest = if state.open.len() > MAX_OPEN_FILES { state.open.pop_front() } else { None };
         drop(state);
-        oldest.flatten().iter().filter_map(Weak::upgrade).for_each(|claim| claim.close());
+        if let Some(claim) = oldest.as_ref().and_then(Weak::upgrade) {
+            claim.close();
+        }
         Ok(handle)
     }
 
@@ -153,6 +168,7 @@ impl FileClaim {
     }
 
     fn close(&self) {
+        // Close the file after the lock is released.
         let handle = self.handle.write().take();
         drop(handle);
     }
@@ -184,7 +200,7 @@ impl FileClaim {
         span: &Range<u64>,
     ) -> Result<Vec<u8>> {
         let bytes = self.read(file, span)?;
-        if intact_frame(&bytes, salt, span.start).is_none_or(|it| it.len() < bytes.len()) {
+        if intact_frame(&bytes, salt, span.start).is_none_or(|frame| frame.len() < bytes.len()) {
             return Err(corrupt_error(&self.path, span.start, "checksum mismatch in the stubs"));
         }
         Ok(bytes)
@@ -192,7 +208,7 @@ impl FileClaim {
 
     /// Removes a file that no snapshot has listed. After a failure, it is removed later as unused.
     pub(super) fn remove_unlisted(&self) {
-        drop(self.dir.vfs.remove(&self.path));
+        let _ = self.dir.vfs.remove(&self.path);
     }
 }
 

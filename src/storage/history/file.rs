@@ -19,10 +19,10 @@ use crate::base::vfs::VfsFile;
 use crate::error::{Error, Result};
 use crate::mvcc::{FileDamage, Position, Record};
 
-/// Blocks are read with one call if at most this many other bytes are between them.
+/// Two blocks are fetched with a single read if at most this many bytes are between them.
 const MAX_GAP_BYTES: u64 = 8 << 10;
 
-/// One call reads no further block after this many bytes.
+/// A single read takes in no further block once it has reached this size.
 const MAX_READ_BYTES: u64 = 256 << 10;
 
 /// The first position of a block and its offset, in 16 bytes.
@@ -34,7 +34,7 @@ pub(super) struct BlockStart {
 }
 
 impl BlockStart {
-    /// Returns `None` if no file is as large as `offset`.
+    /// Returns `None` if `offset` does not fit into 32 bits, which no valid file reaches.
     pub(super) fn new((main, sub): Position, offset: u64) -> Option<Self> {
         Some(Self { main, sub, offset: u32::try_from(offset).ok()? })
     }
@@ -71,7 +71,8 @@ impl KnownDamage {
     }
 }
 
-/// Receives the number of a requested position, its record, and whether its block is intact.
+/// Receives a record that was read: the index of its position among the requested positions, its
+/// encoded bytes, and whether its block is intact.
 pub(super) type RecordVisitor<'a> = dyn FnMut(usize, &[u8], bool) -> ControlFlow<()> + 'a;
 
 impl HistoryFile {
@@ -84,7 +85,7 @@ impl HistoryFile {
         Self { claim, groups: entry.spans(), entry, blocks, damage: Mutex::default() }
     }
 
-    /// Returns the block that has a position, if any has it.
+    /// Returns the only block that can contain `position`, or `None` if it precedes all blocks.
     fn block_of(&self, position: Position) -> Option<usize> {
         self.blocks.partition_point(|block| block.position() <= position).checked_sub(1)
     }
@@ -102,7 +103,7 @@ impl HistoryFile {
         self.blocks[block].position()..end
     }
 
-    /// Returns the whole record for a stub, if the file is open and needs no device for it.
+    /// Returns the whole record for a stub, if the file is open and the block is in memory.
     pub(super) fn try_read(&self, stub: &Record) -> Option<Record> {
         let span = self.span(self.block_of(stub.position())?);
         let mut block = SmallVec::<[u8; 2 * BLOCK_BYTES]>::from_elem(0, span_len(&span));
@@ -124,10 +125,10 @@ impl HistoryFile {
         let mut window = ReadWindow::default();
         let mut result = Ok(());
         let mut next = 0;
-        for same in blocks.chunk_by(|a, b| a == b) {
+        for in_block in blocks.chunk_by(|a, b| a == b) {
             let first = next;
-            next += same.len();
-            let Some(block) = same[0] else { continue };
+            next += in_block.len();
+            let Some(block) = in_block[0] else { continue };
             let span = self.span(block);
             let bytes = window.get(self, &*file, &span, || self.read_end(&span, &blocks[next..]));
             let checked = bytes.as_deref().map_err(Error::duplicate);
@@ -136,8 +137,10 @@ impl HistoryFile {
             result = result.and(checked);
             for item in frame_items(bytes.unwrap_or_default()) {
                 let position = Record::encoded_position(item);
-                let found = position.and_then(|it| positions[first..next].binary_search(&it).ok());
-                if found.is_some_and(|at| visit(first + at, item, is_intact).is_break()) {
+                let found = position
+                    .and_then(|position| positions[first..next].binary_search(&position).ok());
+                let Some(at) = found else { continue };
+                if visit(first + at, item, is_intact).is_break() {
                     return result;
                 }
             }
@@ -145,7 +148,7 @@ impl HistoryFile {
         result
     }
 
-    /// Returns how far one call reads that begins with `span`, if the blocks `later` are needed.
+    /// Returns the end of a read that begins with `span`, and includes near blocks among `later`.
     fn read_end(&self, span: &Range<u64>, later: &[Option<usize>]) -> u64 {
         let mut end = span.end;
         for next in later.iter().flatten().map(|block| self.span(*block)) {
@@ -175,37 +178,44 @@ impl HistoryFile {
     /// Checks the blocks and the stubs of a group on the device, and records each damage.
     pub(super) fn scrub(&self, group: usize) {
         let GroupSpan { blocks, stubs } = &self.groups[group];
-        let first_at = |offset| self.blocks.partition_point(|it| u64::from(it.offset) < offset);
+        let first_at =
+            |offset| self.blocks.partition_point(|block| u64::from(block.offset) < offset);
         let file = match self.claim.open_direct() {
             Ok(file) => file,
-            Err(error) => return self.note_blocks(0..self.blocks.len(), &error),
+            Err(error) => {
+                self.note_blocks(0..self.blocks.len(), &error);
+                return;
+            }
         };
+
         let mut window = ReadWindow::default();
         for block in first_at(blocks.start)..first_at(blocks.end) {
             let span = self.span(block);
             let bytes = window.get(self, &*file, &span, || blocks.end);
             if bytes.and_then(|bytes| self.check_block(bytes, block)).is_ok() {
-                // The last failure was temporary.
+                // If an earlier read of this block has failed, that failure was temporary.
                 self.damage.lock().offsets.remove(&span.start);
             } else if self.is_intact_in_cache(block) {
-                // No value is lost yet. The damaged file is rewritten, with reads from the cache.
+                // The block is damaged on the device, but intact in the page cache, so no value is
+                // lost yet. Record the damage at the stubs instead: the next snapshot then rewrites
+                // the file, and reads this block from the cache.
                 let mut damage = self.damage.lock();
                 damage.offsets.remove(&span.start);
                 damage.unreported.remove(&block);
                 damage.offsets.insert(stubs.start);
             }
         }
+
         // No read needs the header or the padding, but a disk that has changed them is suspect.
         let is_header = |bytes: &[u8]| {
             let mut reader = ByteReader::new(Bytes::copy_from_slice(bytes));
             file_header::check(&mut reader, MAGIC, &self.claim.path).is_ok()
         };
+        let is_padding = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
         let checks = [
             self.claim.read_frame(&*file, self.entry.salt, stubs).map(drop),
             self.check_constant(&*file, &(0..FILE_HEADER_BYTES), is_header),
-            self.check_constant(&*file, &(blocks.end..stubs.start), |it| {
-                it.iter().all(|b| *b == 0)
-            }),
+            self.check_constant(&*file, &(blocks.end..stubs.start), is_padding),
         ];
         if let Some(error) = checks.into_iter().find_map(Result::err) {
             self.note(stubs.start, &error);
@@ -217,6 +227,7 @@ impl HistoryFile {
         bytes.and_then(|bytes| self.check_block(&bytes, block)).is_ok()
     }
 
+    /// Checks a part of the file that has no checksum, because its content is always the same.
     fn check_constant(
         &self,
         file: &dyn VfsFile,
@@ -243,7 +254,9 @@ impl HistoryFile {
             return;
         }
         let mut damage = self.damage.lock();
-        self.blocks[blocks.clone()].iter().for_each(|block| damage.add(block.offset.into(), error));
+        for block in &self.blocks[blocks.clone()] {
+            damage.add(block.offset.into(), error);
+        }
         damage.unreported.extend(blocks);
     }
 
@@ -251,9 +264,8 @@ impl HistoryFile {
     pub(super) fn take_damage(&self, report: &mut FileDamage) {
         let mut damage = self.damage.lock();
         report.new = report.new.take().or(damage.new.take());
-        for positions in
-            std::mem::take(&mut damage.unreported).into_iter().map(|it| self.positions(it))
-        {
+        for block in std::mem::take(&mut damage.unreported) {
+            let positions = self.positions(block);
             match report.ranges.last_mut().filter(|last| last.end == positions.start) {
                 Some(last) => last.end = positions.end,
                 None => report.ranges.push(positions),
@@ -280,7 +292,8 @@ impl HistoryFile {
     /// Returns the positions in the blocks that are known to be damaged.
     pub(super) fn damaged_positions(&self) -> Vec<Range<Position>> {
         let damage = self.damage.lock();
-        let block_at = |at: &u64| self.blocks.binary_search_by_key(at, |it| it.offset.into()).ok();
+        let block_at =
+            |at: &u64| self.blocks.binary_search_by_key(at, |block| block.offset.into()).ok();
         damage.offsets.iter().filter_map(block_at).map(|block| self.positions(block)).collect()
     }
 }
@@ -297,7 +310,7 @@ struct ReadWindow {
 }
 
 impl ReadWindow {
-    /// Returns the bytes of a block. If they are not read yet, this reads on up to `end`.
+    /// Returns the bytes of the block `span`. If the window lacks them, reads from there to `end`.
     fn get(
         &mut self,
         history: &HistoryFile,
@@ -308,7 +321,8 @@ impl ReadWindow {
         if span.start < self.offset || span.end > self.offset + self.bytes.len() as u64 {
             self.offset = span.start;
             self.bytes = Vec::new();
-            // A bad sector fails the whole call, but may belong to another block.
+            // A bad sector fails the whole read, but may belong to another block. So after a
+            // failure, read only this block.
             let read = history.claim.read(file, &(span.start..end()));
             let read = read.or_else(|_| history.claim.read(file, span));
             self.bytes = read.inspect_err(|error| history.note(span.start, error))?;

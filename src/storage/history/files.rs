@@ -18,7 +18,7 @@ use crate::mvcc::{FileDamage, MvccReader, Position, ReadPattern, Record, ValueFi
 /// The history files of one snapshot.
 pub struct HistoryFiles {
     pub(super) dir: Arc<HistoryDir>,
-    /// Ascending by position. Each has the records from the end of the previous one to its own.
+    /// Ascending by position. Each file has the records from the previous file's end to its own.
     pub(super) files: Vec<Arc<HistoryFile>>,
     pub(super) revision: Revision,
     /// Whether a damaged file could have been rewritten, but the attempt has failed.
@@ -33,12 +33,16 @@ impl HistoryFiles {
         files: Vec<Arc<HistoryFile>>,
         revision: Revision,
     ) -> Self {
-        let dir = Arc::clone(dir);
-        let snapshot_damage = Mutex::default();
-        Self { dir, files, revision, is_rewrite_overdue: false, snapshot_damage }
+        Self {
+            dir: Arc::clone(dir),
+            files,
+            revision,
+            is_rewrite_overdue: false,
+            snapshot_damage: Mutex::default(),
+        }
     }
 
-    /// Returns the files behind the interface that the store uses.
+    /// Downcasts the trait object through which the store uses these files.
     pub fn of(files: &dyn ValueFiles) -> &Self {
         (files as &dyn Any).downcast_ref().expect("a node has only history files")
     }
@@ -87,9 +91,13 @@ impl HistoryFiles {
     /// Returns whether it was the first group.
     pub(super) fn scrub(&self, step: u64) -> bool {
         let step = step % self.scrub_steps().max(1);
-        let groups =
-            self.files.iter().flat_map(|it| (0..it.entry.groups.len()).map(move |n| (it, n)));
-        groups.zip(0..).filter(|(_, nth)| *nth == step).for_each(|((file, n), _)| file.scrub(n));
+        let mut groups = self
+            .files
+            .iter()
+            .flat_map(|file| (0..file.entry.groups.len()).map(move |group| (file, group)));
+        if let Some((file, group)) = groups.nth(usize::try_from(step).unwrap_or(usize::MAX)) {
+            file.scrub(group);
+        }
         step == 0
     }
 }
@@ -107,7 +115,8 @@ pub fn encode_records(
 ) -> Option<Bytes> {
     let mut out = BytesMut::new();
     let mut next = 0;
-    // Adds the records before the one with the number `end` from memory, and then `found`.
+    // `next` is the index of the first position that is not encoded yet. `add` encodes the
+    // positions from there up to `end` from memory, and then `found` as the record at `end`.
     let mut add = |end: usize, found: Option<&[u8]>| {
         let mut push = |bytes: &[u8]| {
             if !out.is_empty() && out.len() + size_of::<u32>() + bytes.len() > max_bytes {
@@ -117,11 +126,14 @@ pub fn encode_records(
             ControlFlow::Continue(())
         };
         let skipped = positions.get(next..end).unwrap_or_default();
+        // If the output becomes full below, this keeps later calls from adding anything.
         next = positions.len();
-        skipped.iter().try_for_each(|position| {
-            push(reader.record_at(*position).as_ref().map_or(&[], Record::as_bytes))
-        })?;
-        found.into_iter().try_for_each(push)?;
+        for position in skipped {
+            push(reader.record_at(*position).as_ref().map_or(&[], Record::as_bytes))?;
+        }
+        if let Some(found) = found {
+            push(found)?;
+        }
         next = end + 1;
         ControlFlow::Continue(())
     };
@@ -135,6 +147,7 @@ pub fn encode_records(
             return None;
         }
     }
+    // Add the remaining records from memory, as far as they fit.
     let _ = add(positions.len(), None);
     Some(out.freeze())
 }
@@ -145,11 +158,15 @@ impl ValueFiles for HistoryFiles {
     }
 
     fn record_bytes(&self) -> u64 {
-        self.files.iter().filter(|file| !file.is_damaged()).map(|it| it.entry.record_bytes).sum()
+        self.files
+            .iter()
+            .filter(|file| !file.is_damaged())
+            .map(|file| file.entry.record_bytes)
+            .sum()
     }
 
     fn largest_file_bytes(&self) -> u64 {
-        self.files.iter().map(|it| it.entry.record_bytes).max().unwrap_or(0)
+        self.files.iter().map(|file| file.entry.record_bytes).max().unwrap_or(0)
     }
 
     fn file_bytes(&self) -> u64 {
@@ -165,7 +182,8 @@ impl ValueFiles for HistoryFiles {
     }
 
     fn read(&self, records: &mut [Record], pattern: ReadPattern) -> Result<()> {
-        let mut stubs: Vec<&mut Record> = records.iter_mut().filter(|it| it.is_stub()).collect();
+        let mut stubs: Vec<&mut Record> =
+            records.iter_mut().filter(|record| record.is_stub()).collect();
         let positions: Vec<Position> = stubs.iter().map(|stub| stub.position()).collect();
         // A stub has the CRC of its value, so even a damaged block can supply some records.
         let result = self.read_records(&positions, pattern, &mut |at, record, _| {
@@ -183,7 +201,9 @@ impl ValueFiles for HistoryFiles {
 
     fn take_damage(&self) -> FileDamage {
         let mut damage = FileDamage { ranges: Vec::new(), new: self.snapshot_damage.lock().take() };
-        self.files.iter().for_each(|file| file.take_damage(&mut damage));
+        for file in &self.files {
+            file.take_damage(&mut damage);
+        }
         damage
     }
 

@@ -8,7 +8,7 @@
 //!   frame   crc 4 │ length 4 │ items                              each item: length 4 │ bytes
 //! ```
 //!
-//! The stubs of a group describe the same records as its blocks, so a start need not read the
+//! The stubs of a group describe the same records as its blocks, so an open need not read the
 //! values. Either part can be rebuilt from the other, except for the values, and no page of the
 //! disk has both. The CRC of a frame is seeded with the salt of its file and its offset, so a frame
 //! in the wrong place is invalid. The snapshot has the salt, and the sizes of the groups.
@@ -42,7 +42,8 @@ const FRAME_HEADER_BYTES: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct HistoryFileEntry {
     pub(super) id: u64,
-    /// The id plus the digest of the first record, because other members use the same ids.
+    /// Seeds the checksums of the file. It is the id plus the digest of the first record, so that a
+    /// file of another member with the same id counts as damaged.
     pub(super) salt: u64,
     /// The position after its last record.
     pub(super) end: Position,
@@ -110,7 +111,9 @@ pub(super) fn frame_items(frame: &[u8]) -> impl Iterator<Item = &[u8]> {
     byte_strings(frame.get(FRAME_HEADER_BYTES..).unwrap_or_default())
 }
 
-/// Returns the length of a block, if this item of the stubs begins one. A record is longer.
+/// Returns the length of a block, if `item` is such a length and not a stub.
+///
+/// A length has four bytes, and every stub has more.
 pub(super) fn block_length(item: &[u8]) -> Option<u32> {
     item.try_into().ok().map(u32::from_le_bytes)
 }

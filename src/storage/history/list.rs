@@ -10,8 +10,10 @@ use crate::base::ids::Revision;
 use crate::error::{Error, Result};
 use crate::mvcc::{PinnedHistory, PositionList, ValueFiles};
 
-/// The kind of the sections with the files, which come first, and of those with the records.
+/// The kind of the sections that list the files. They come first in a snapshot.
 const FILES_KIND: u8 = 2;
+
+/// The kind of the sections that list the records. They follow the files.
 const RECORDS_KIND: u8 = 3;
 
 /// The length of all sections of a kind, except for the last one, which is shorter.
@@ -32,11 +34,12 @@ impl_encode!(struct RecordList { positions, collected, live_hash, value_bytes })
 
 impl RecordList {
     pub fn new(history: &PinnedHistory) -> Self {
-        let positions = history.positions();
-        let value_bytes = history.large_value_bytes();
-        let collected = history.collected();
-        let live_hash = history.live_hash();
-        Self { positions, collected, live_hash, value_bytes }
+        Self {
+            positions: history.positions(),
+            collected: history.collected(),
+            live_hash: history.live_hash(),
+            value_bytes: history.large_value_bytes(),
+        }
     }
 
     /// Returns the first sections of a snapshot of these records, which are all in `files`.
@@ -80,7 +83,8 @@ pub(super) fn read_records(
 /// Returns the sections of a snapshot after its lists.
 pub fn skip_lists<I: Iterator<Item = Result<Section>>>(mut sections: I) -> Result<I> {
     read_entries(&mut sections)?;
-    read_records(&mut sections).map(|_| sections)
+    read_records(&mut sections)?;
+    Ok(sections)
 }
 
 fn from_sections<T: Encode>(

@@ -17,8 +17,9 @@ use crate::mvcc::{Mvcc, Position, PositionCursor, Record, RecordPages};
 
 /// Restores the store of a snapshot, with at most `budget` bytes of values in memory.
 ///
-/// The files may lack listed records that are garbage, and `is_kept` may leave out more of them. It
-/// is called with ascending positions. The hash shows that they lack no live key.
+/// The files may lack listed records that are garbage. `is_kept` is called with ascending
+/// positions, and may leave out more such records. The hash of the live keys proves that no live
+/// key is missing.
 pub(super) fn load(
     dir: &Arc<HistoryDir>,
     header: &SnapshotHeader,
@@ -42,9 +43,13 @@ pub(super) fn load(
     };
     let groups = std::iter::from_fn(|| loader.next_group().transpose());
     let records = groups.flat_map(|group| {
-        let (records, error) = group.map_or_else(|it| (Vec::new(), Some(it)), |it| (it, None));
+        let (records, error) = match group {
+            Ok(records) => (records, None),
+            Err(error) => (Vec::new(), Some(error)),
+        };
         records.into_iter().map(Ok).chain(error.map(Err))
     });
+
     let SnapshotHeader { revision, compacted, .. } = *header;
     let mut mvcc = Mvcc::restore_with_garbage(list.collected, compacted, revision, records)?;
     if mvcc.live_hash() != list.live_hash {
@@ -69,7 +74,7 @@ struct HistoryLoader<'a> {
 struct RecordSink<'a> {
     listed: PositionCursor,
     is_kept: &'a mut dyn FnMut(Position) -> bool,
-    /// The size of the values that must still be left on the disk.
+    /// The bytes of values that must still stay on the disk before the rest fits into the budget.
     surplus_bytes: u64,
     pages: RecordPages,
     loaded: Vec<Record>,
@@ -97,7 +102,9 @@ impl HistoryLoader<'_> {
                 file.load_group(&span, &mut self.records)?;
                 return Ok(Some(std::mem::take(&mut self.records.loaded)));
             }
-            self.complete.extend(self.current.take().map(FileLoader::finish));
+            if let Some(file) = self.current.take() {
+                self.complete.push(file.finish());
+            }
             let Some(entry) = self.entries.next() else { return Ok(None) };
             self.current = Some(FileLoader::open(self.dir.claim(entry.id), entry)?);
         }
@@ -109,13 +116,11 @@ impl FileLoader {
         let file = claim.open()?;
         let file_bytes = file.size().map_err(io_context("measure", &claim.path))?;
         let spans = entry.spans().into_iter();
-        let index = Vec::new();
-        let damage = Vec::new();
-        Ok(Self { claim, file, file_bytes, entry, spans, index, damage })
+        Ok(Self { claim, file, file_bytes, entry, spans, index: Vec::new(), damage: Vec::new() })
     }
 
     fn load_group(&mut self, span: &GroupSpan, sink: &mut RecordSink<'_>) -> Result<()> {
-        // This check also limits what a forged entry can allocate.
+        // This check also keeps a forged snapshot from causing a huge allocation.
         let stubs = if span.stubs.end <= self.file_bytes {
             self.claim.read_frame(&*self.file, self.entry.salt, &span.stubs)
         } else {
@@ -143,7 +148,8 @@ impl FileLoader {
             sink.surplus_bytes == 0 && frame_items(stubs).any(Record::is_encoded_stub);
         // If this read fails, the values stay on the disk, and later reads find the damaged block.
         let blocks =
-            needs_values.then(|| self.claim.read(&*self.file, &span.blocks).ok()).flatten();
+            if needs_values { self.claim.read(&*self.file, &span.blocks).ok() } else { None };
+
         let mut items = frame_items(stubs).peekable();
         let mut offset = span.blocks.start;
         while let Some(item) = items.next() {
@@ -152,16 +158,19 @@ impl FileLoader {
             let end = end.ok_or_else(|| self.malformed(offset, "invalid length of a block"))?;
             self.add_block(items.peek().copied(), offset)?;
             let stubs = std::iter::from_fn(|| items.next_if(|item| block_length(item).is_none()));
-            let rest = blocks.as_ref().map(|blocks| &blocks[offset_in(span, offset)..]);
-            let added = match rest.map(|rest| intact_frame(rest, self.entry.salt, offset)) {
-                Some(Some(block)) => {
+            let mut block = None;
+            if let Some(blocks) = &blocks {
+                block = intact_frame(&blocks[offset_in(span, offset)..], self.entry.salt, offset);
+                if block.is_none() {
+                    let error = self.malformed(offset, "checksum mismatch in a block");
+                    self.damage.push((offset, error));
+                }
+            }
+            let added = match block {
+                Some(block) => {
+                    // The block has the whole records, so skip their stubs.
                     stubs.for_each(drop);
                     sink.add_all(frame_items(block))
-                }
-                Some(None) => {
-                    self.damage
-                        .push((offset, self.malformed(offset, "checksum mismatch in a block")));
-                    sink.add_all(stubs)
                 }
                 None => sink.add_all(stubs),
             };
@@ -199,7 +208,9 @@ impl FileLoader {
 
     fn finish(self) -> Arc<HistoryFile> {
         let file = HistoryFile::new(self.claim, self.entry, self.index);
-        self.damage.iter().for_each(|(offset, error)| file.note(*offset, error));
+        for (offset, error) in &self.damage {
+            file.note(*offset, error);
+        }
         Arc::new(file)
     }
 }

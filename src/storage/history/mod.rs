@@ -11,7 +11,7 @@
 //!                                   half freed            rewritten   appended
 //! ```
 //!
-//! The position of a record is its only address, so a rewrite does not concern the index, and the
+//! The position of a record is its only address, so a rewrite does not change the index, and the
 //! files of two members can differ.
 //!
 //! # Invariants
@@ -63,7 +63,7 @@ impl HistoryStore {
         Self { dir: Arc::new(HistoryDir::new(vfs, dir)) }
     }
 
-    /// Returns the format of the next files.
+    /// Returns the format in which new files are written.
     pub fn format(&self) -> &DirFormat {
         &self.dir.format
     }
@@ -71,7 +71,8 @@ impl HistoryStore {
     /// Makes all records of `history` durable, and returns the files for its snapshot.
     pub fn save(&self, history: PinnedHistory, pause: Pause<'_>) -> Result<HistoryFiles> {
         let files = save::save(&self.dir, history, pause)?;
-        self.dir.sync().map(|()| files)
+        self.dir.sync()?;
+        Ok(files)
     }
 
     /// Makes the records of a backup durable, and returns the files for a snapshot at `revision`.
@@ -121,10 +122,10 @@ impl HistoryStore {
         self.format().raise(header.format);
         let sender_bytes = list::read_entries(sections)?
             .iter()
-            .map(|it| it.record_bytes)
+            .map(|entry| entry.record_bytes)
             .fold(0, u64::saturating_add);
-        let listed = (header, list::read_records(sections)?);
-        let mut catch_up = CatchUp::start(&self.dir, listed, earlier, base)?;
+        let list = list::read_records(sections)?;
+        let mut catch_up = CatchUp::start(&self.dir, header, list, earlier, base)?;
         catch_up.sender_bytes = sender_bytes;
         Ok(catch_up)
     }
@@ -140,12 +141,12 @@ impl HistoryStore {
     }
 }
 
-/// The parts of the snapshots' upkeep that concern their history files.
+/// The methods of the snapshot store that concern history files.
 impl SnapshotStore {
     /// Removes the history files that nothing needs. A failure only costs space.
     ///
-    /// If the files that only older snapshots need have more than `max_old_bytes` of records, and
-    /// more than those of the newest snapshot, this removes the older snapshots too.
+    /// This also removes the older snapshots, if the files that only they need have more bytes of
+    /// records than both `max_old_bytes` and the files of the newest snapshot.
     pub fn remove_unused(&self, max_old_bytes: u64) {
         if let Err(error) = self.try_remove_unused(max_old_bytes) {
             tracing::debug!(%error, "unused history files are removed later");
@@ -154,7 +155,8 @@ impl SnapshotStore {
 
     fn try_remove_unused(&self, max_old_bytes: u64) -> Result<()> {
         let dir = &self.history().dir;
-        // First the claims: a received snapshot has one until after its file has its name.
+        // Check the claims before listing the snapshots. A received snapshot claims its history
+        // files until its own file has its final name, so one of the two checks finds them.
         let mut unused = dir.unclaimed()?;
         let mut listed = self.listed_files()?;
         if let Some((newest, older)) = listed.split_last() {
@@ -172,7 +174,7 @@ impl SnapshotStore {
         dir.remove(&unused)
     }
 
-    /// Returns the size of the records in each history file by its id, for each snapshot file.
+    /// Returns a map for each snapshot, oldest first: from a file id to the size of its records.
     pub(crate) fn listed_files(&self) -> Result<Vec<VecMap<u64, u64>>> {
         let mut listed = Vec::new();
         for key in self.file_keys()? {
@@ -180,8 +182,10 @@ impl SnapshotStore {
                 .open_file(key)
                 .and_then(|(_, mut sections)| list::read_entries(&mut sections))
             {
-                Ok(files) => listed.push(files.iter().map(|it| (it.id, it.record_bytes)).collect()),
-                // No start can use this snapshot.
+                Ok(files) => {
+                    listed.push(files.iter().map(|entry| (entry.id, entry.record_bytes)).collect());
+                }
+                // No open can use a damaged snapshot, so it needs no history files.
                 Err(error) if error.is_corrupt() => {}
                 Err(error) => return Err(error),
             }
@@ -192,7 +196,8 @@ impl SnapshotStore {
     /// Checks a part of the history files, and once in each pass the newest snapshot file.
     pub fn scrub(&self, files: &dyn ValueFiles, step: u64) {
         let files = HistoryFiles::of(files);
-        if files.scrub(step)
+        let is_first_group = files.scrub(step);
+        if is_first_group
             && let Err(error) = self.verify_newest()
             && !error.is_exhausted()
         {

@@ -26,7 +26,7 @@ const REWRITE_FACTOR: u64 = 2;
 const MAX_SMALL_FILES: usize = 64;
 const BYTES_PER_EXTRA_FILE: u64 = 16 << 20;
 
-/// Rewrites leave this much of the disk free, or a quarter of what is free.
+/// Rewrites leave this much of the disk free, or a quarter of the free space if that is less.
 const MIN_FREE_BYTES: u64 = 8 << 20;
 
 /// The number of neighbors that are merged.
@@ -43,6 +43,7 @@ struct OldFile {
     live_bytes: u64,
     /// Whether all of these records can be read, as far as that is known.
     is_readable: bool,
+    /// Whether this snapshot rewrites the file.
     is_selected: bool,
 }
 
@@ -61,6 +62,9 @@ pub(super) fn save(
     let free = dir.free_bytes().saturating_sub(appended_bytes / 4 * 5);
     let room = free - MIN_FREE_BYTES.min(free / 4);
     select_rewrites(&mut old, FILE_BYTES.max(appended_bytes * REWRITE_FACTOR), room);
+
+    // Selected neighbors form one run, which is rewritten as a whole. Each other file is its own
+    // run. Pin the records of the selected runs and the new records, and release all others.
     let runs = old.chunk_by(|a, b| a.is_selected && b.is_selected).map(|run| {
         let positions = run[0].positions.start..run[run.len() - 1].positions.end;
         (run, run[0].is_selected.then(|| history.part(positions)))
@@ -74,17 +78,20 @@ pub(super) fn save(
     let mut files = Vec::new();
     let mut is_rewrite_overdue = false;
     for (run, selected) in runs {
-        match selected.map(|part| write(dir, part, pause)) {
-            Some(Ok(rewritten)) => files.extend(rewritten),
-            Some(Err(error)) if error.is_closed() => return Err(error),
-            failed => {
-                if let Some(Err(error)) = failed {
+        if let Some(part) = selected {
+            match write(dir, part, pause) {
+                Ok(rewritten) => {
+                    files.extend(rewritten);
+                    continue;
+                }
+                Err(error) if error.is_closed() => return Err(error),
+                Err(error) => {
                     tracing::debug!(%error, "a history file is rewritten later");
                     is_rewrite_overdue |= run.iter().any(|old| old.file.is_damaged());
                 }
-                files.extend(run.iter().map(|old| Arc::clone(&old.file)));
             }
         }
+        files.extend(run.iter().map(|old| Arc::clone(&old.file)));
     }
     files.extend(appended);
     Ok(HistoryFiles { is_rewrite_overdue, ..HistoryFiles::new(dir, files, revision) })
@@ -138,9 +145,10 @@ fn old_files(history: &PinnedHistory) -> Vec<OldFile> {
     old.filter(|old| old.live_bytes > 0).collect()
 }
 
-/// Selects the damaged files, half freed ones with up to `budget` bytes of records, and small ones.
+/// Selects the files to rewrite: damaged files, partly freed files, and small files to merge.
 ///
-/// The selected freed files have at most `room` bytes of records.
+/// Freed files are selected until their remaining records reach `budget` bytes, and only if these
+/// records fit into the free space `room`.
 fn select_rewrites(old: &mut [OldFile], mut budget: u64, mut room: u64) {
     let min_freed_divisor = if room < FILE_BYTES { 8 } else { 2 };
     for old in old.iter_mut().filter(|old| old.is_readable) {
@@ -158,7 +166,9 @@ fn select_rewrites(old: &mut [OldFile], mut budget: u64, mut room: u64) {
         let windows = old.windows(MERGED_FILES).zip(0..);
         let readable = windows.filter(|(files, _)| files.iter().all(|old| old.is_readable));
         if let Some((_, first)) = readable.min_by_key(|(files, _)| live_bytes(files)) {
-            old[first..first + MERGED_FILES].iter_mut().for_each(|old| old.is_selected = true);
+            for old in &mut old[first..first + MERGED_FILES] {
+                old.is_selected = true;
+            }
         }
     }
 }

@@ -42,7 +42,8 @@ fn contents(mvcc: &Mvcc) -> Result<Contents> {
 }
 
 fn history_paths(disk: &MemoryDisk) -> Vec<PathBuf> {
-    let is_history = |path: &PathBuf| path.extension().is_some_and(|it| it == "history");
+    let is_history =
+        |path: &PathBuf| path.extension().is_some_and(|extension| extension == "history");
     disk.paths().into_iter().filter(is_history).collect()
 }
 
@@ -80,16 +81,24 @@ impl SavedStore {
 
     /// Compacts at the current revision, and runs up to `steps` small steps of GC.
     fn compact(&mut self, steps: usize) {
-        drop(self.mvcc.compact(self.mvcc.revision()));
+        // This fails if the revision is already compacted.
+        let _ = self.mvcc.compact(self.mvcc.revision());
         let limits =
             GcLimits { work: 3, max_pinned_revisions: 0, oldest_watched: None, defragments: true };
-        (0..steps).take_while(|_| self.mvcc.collect_garbage(limits)).for_each(drop);
+        for _ in 0..steps {
+            let has_more = self.mvcc.collect_garbage(limits);
+            if !has_more {
+                break;
+            }
+        }
     }
 
     fn header(&self) -> SnapshotHeader {
-        let revision = self.mvcc.revision();
-        let compacted = self.mvcc.compacted();
-        SnapshotHeader { revision, compacted, ..test_header(self.index, 1) }
+        SnapshotHeader {
+            revision: self.mvcc.revision(),
+            compacted: self.mvcc.compacted(),
+            ..test_header(self.index, 1)
+        }
     }
 
     /// Takes a snapshot, evicts all values, and removes the files that are not needed any more.
@@ -122,14 +131,19 @@ impl SavedStore {
 
     /// Sends up to `responses` responses to a follower. Returns the number of their records.
     fn serve(&self, catch_up: &mut CatchUp, responses: usize) -> usize {
-        let respond = |_| {
+        let mut sent = 0;
+        for _ in 0..responses {
             let wanted: Vec<Position> = catch_up.wanted(50).iter().collect();
             let records =
                 encode_records(Some(&*self.files()), &self.mvcc.reader(), &wanted, 2000).unwrap();
             catch_up.add(&records).unwrap();
-            Some(crate::base::codec::byte_strings(&records).count()).filter(|count| *count > 0)
-        };
-        (0..responses).map_while(respond).sum()
+            let count = crate::base::codec::byte_strings(&records).count();
+            if count == 0 {
+                break;
+            }
+            sent += count;
+        }
+        sent
     }
 }
 
@@ -172,7 +186,9 @@ proptest! {
     #[test]
     fn a_restore_and_a_catch_up_return_the_state_of_the_snapshot(
         changes in prop::collection::vec(store_change(), 1..40),
-        (missed, seed, budget) in (0..40_usize, any::<u64>(), prop_oneof![Just(0), Just(u64::MAX)]),
+        missed in 0..40_usize,
+        seed in any::<u64>(),
+        budget in prop_oneof![Just(0), Just(u64::MAX)],
     ) {
         let mut leader = SavedStore::new();
         let mut follower = SavedStore::new();
@@ -289,12 +305,12 @@ fn store_before_a_rewrite() -> SavedStore {
 #[test]
 fn a_failure_at_any_operation_of_a_rewrite_loses_nothing() {
     let mut store = store_before_a_rewrite();
-    let old = contents(&restore(&store.disk, 0).unwrap());
-    let new = contents(&store.mvcc);
-    let old = old.unwrap();
-    let new = new.unwrap();
+    let old = contents(&restore(&store.disk, 0).unwrap()).unwrap();
+    let new = contents(&store.mvcc).unwrap();
     let before = store.disk.counters().operations;
-    (0..2).for_each(|_| store.snapshot().unwrap());
+    for _ in 0..2 {
+        store.snapshot().unwrap();
+    }
     assert_eq!((store.ids(), history_paths(&store.disk).len()), (vec![5, 3, 4], 3));
     for at in 0..store.disk.counters().operations - before {
         for (plan, seed) in [(Plan::FailAt(at), 0), (Plan::StopAt(at), 1), (Plan::StopAt(at), 2)] {
@@ -318,7 +334,9 @@ fn a_full_disk_postpones_a_rewrite_but_not_its_snapshot() {
         let used = store.disk.used();
         store.disk.set_capacity(Some(used + room));
         match store.snapshot() {
-            Ok(()) => drop(rewritten.insert(!store.ids().contains(&1))),
+            Ok(()) => {
+                rewritten.insert(!store.ids().contains(&1));
+            }
             Err(error) => assert!(error.is_exhausted() && store.disk.used() == used, "{error}"),
         }
         store.disk.set_capacity(None);
@@ -334,7 +352,9 @@ fn a_file_stays_while_a_reader_or_a_snapshot_needs_it() {
     let mut store = store_before_a_rewrite();
     let pinned = store.mvcc.pin_history();
     let first = history_paths(&store.disk).remove(0);
-    (0..3).for_each(|_| store.snapshot().unwrap());
+    for _ in 0..3 {
+        store.snapshot().unwrap();
+    }
     assert!(history_paths(&store.disk).contains(&first) && !store.ids().contains(&1));
     assert!(pinned.whole(pinned.records()).all(|record| record.is_ok()));
     drop(pinned);
@@ -372,7 +392,9 @@ fn small_files_are_merged_and_few_stay_open() {
 
     let dir = &store.snapshots.history().dir;
     let claims: Vec<_> = (0..200).map(|_| dir.create().unwrap().0).collect();
-    claims.iter().for_each(|claim| drop(claim.open_sealed().unwrap()));
+    for claim in &claims {
+        claim.open_sealed().unwrap();
+    }
     assert_eq!(claims.iter().filter_map(|claim| claim.open_handle()).count(), 128);
 }
 
@@ -387,7 +409,7 @@ fn a_restore_keeps_the_newest_values_within_the_budget() {
     assert_eq!((is_stub(0), is_stub(499)), (true, false));
 }
 
-/// Reads each value alone, and returns the keys for which that fails.
+/// Reads each value alone, and returns the number of keys for which that fails.
 fn unreadable_keys(mvcc: &Mvcc, expected: &Contents) -> usize {
     let history = mvcc.pin_history();
     let files = mvcc.files().unwrap();
@@ -431,7 +453,7 @@ fn a_missing_or_truncated_file_is_damage_and_not_an_empty_range() {
         restore(&disk, 0).and_then(|mvcc| contents(&mvcc))
     };
     let truncate =
-        |len| restore_after(&|disk, path| disk.edit(path, |it| it.truncate(len)).unwrap());
+        |len| restore_after(&|disk, path| disk.edit(path, |bytes| bytes.truncate(len)).unwrap());
     assert_eq!(truncate(4200).unwrap(), expected, "the blocks take the place of the stubs");
     assert!(truncate(2000).is_err_and(|error| error.is_corrupt()));
     let missing: Error = restore_after(&MemoryDisk::delete).unwrap_err();

@@ -45,7 +45,9 @@ impl ListedFiles {
         let mut buffer = Vec::new();
         for entry in self.0.values() {
             let checked = verify_file(history, entry, &mut buffer, sink);
-            checked.or_else(|error| sink.report(&history.dir.path(entry.id), error))?;
+            if let Err(error) = checked {
+                sink.report(&history.dir.path(entry.id), error)?;
+            }
         }
         Ok(())
     }
@@ -63,15 +65,16 @@ fn verify_file(
     let size = file.size().map_err(io_context("measure", path))?;
     // The header has no checksum, so an unknown format is damage too.
     let header = claim.read(&*file, &(0..FILE_HEADER_BYTES));
-    let header =
-        header.and_then(|it| file_header::check(&mut ByteReader::new(it.into()), MAGIC, path));
+    let header = header
+        .and_then(|bytes| file_header::check(&mut ByteReader::new(bytes.into()), MAGIC, path));
     if header.is_err() {
         sink.report(path, corrupt_error(path, 0, "changed header"))?;
     }
+
     let mut end = FILE_HEADER_BYTES;
     for span in entry.spans() {
         end = span.stubs.end;
-        // This check also limits what a forged entry can allocate.
+        // This check also keeps a forged snapshot from causing a huge allocation.
         if end > size {
             return Err(corrupt_error(path, size, "truncated file"));
         }
@@ -92,21 +95,23 @@ fn verify_group(
 ) -> Result<()> {
     let (blocks, rest) = group.split_at(span_len(&span.blocks));
     let (padding, stubs) = rest.split_at(span_len(&(span.blocks.end..span.stubs.start)));
-    let frame = intact_frame(stubs, salt, span.stubs.start).filter(|it| it.len() == stubs.len());
+    let frame =
+        intact_frame(stubs, salt, span.stubs.start).filter(|frame| frame.len() == stubs.len());
     let mut items = frame_items(frame.unwrap_or_default()).peekable();
     let mut at = 0;
     while at < blocks.len() {
         let offset = span.blocks.start + at as u64;
         let block = intact_frame(&blocks[at..], salt, offset);
         let listed_len = items.next().and_then(block_length).map(|len| len as usize);
-        let own = std::iter::from_fn(|| items.next_if(|item| block_length(item).is_none()));
+        let block_stubs = std::iter::from_fn(|| items.next_if(|item| block_length(item).is_none()));
         let (cause, keys) = match block {
             Some(block) => {
-                own.for_each(drop);
+                // The block is intact, so skip its stubs.
+                block_stubs.for_each(drop);
                 let lost = frame_items(block).filter(|item| Record::is_encoded_stub(item));
                 ("the member that sent this block had lost a value", keys_of(lost))
             }
-            None => ("checksum mismatch in a block", keys_of(own)),
+            None => ("checksum mismatch in a block", keys_of(block_stubs)),
         };
         if block.is_none() || !keys.is_empty() {
             sink.report_keys(path, corrupt_error(path, offset, cause), keys)?;
@@ -115,6 +120,7 @@ fn verify_group(
         let Some(len) = block.map(<[u8]>::len).or(listed_len) else { break };
         at = at.saturating_add(len);
     }
+
     if let Some(at) = padding.iter().position(|byte| *byte != 0) {
         sink.report(path, corrupt_error(path, span.blocks.end + at as u64, "changed padding"))?;
     }

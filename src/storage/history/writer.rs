@@ -28,8 +28,17 @@ pub(super) struct HistoryWriter {
     /// The blocks and the stubs of the group that is not written yet.
     blocks: Vec<u8>,
     stubs: Vec<u8>,
-    /// Where the last block begins in `blocks`, and its length in `stubs`, unless it is complete.
-    block: Option<(usize, usize)>,
+    /// The last block in `blocks`, unless it is complete.
+    block: Option<UnfinishedBlock>,
+}
+
+/// The places in the buffers of a writer that are filled in when a block is complete.
+#[derive(Clone, Copy)]
+struct UnfinishedBlock {
+    /// The offset of the block in `blocks`.
+    start: usize,
+    /// The offset of the block's length in `stubs`.
+    length_at: usize,
 }
 
 struct UnfinishedFile {
@@ -43,8 +52,14 @@ struct UnfinishedFile {
 
 impl HistoryWriter {
     pub(super) fn new(dir: &Arc<HistoryDir>) -> Self {
-        let (complete, blocks, stubs) = Default::default();
-        Self { dir: Arc::clone(dir), complete, open: None, blocks, stubs, block: None }
+        Self {
+            dir: Arc::clone(dir),
+            complete: Vec::new(),
+            open: None,
+            blocks: Vec::new(),
+            stubs: Vec::new(),
+            block: None,
+        }
     }
 
     /// Adds a record. A stub stands for a value that is lost. Returns whether it wrote a group.
@@ -53,7 +68,7 @@ impl HistoryWriter {
             Some(open) => open,
             None => self.open.insert(UnfinishedFile::create(&self.dir, record)?),
         };
-        let (start, _) = *self.block.get_or_insert_with(|| {
+        let UnfinishedBlock { start, .. } = *self.block.get_or_insert_with(|| {
             let start = self.blocks.len();
             let block = BlockStart::new(record.position(), open.offset + start as u64);
             open.index.push(block.expect("a file is far smaller than 4 GiB"));
@@ -61,15 +76,18 @@ impl HistoryWriter {
             if self.stubs.is_empty() {
                 begin_frame(&mut self.stubs);
             }
+            // Add the item for the length of the block. `end_block` fills in its value.
             put_len(&mut self.stubs, size_of::<u32>());
             put_len(&mut self.stubs, 0);
-            (start, self.stubs.len() - size_of::<u32>())
+            UnfinishedBlock { start, length_at: self.stubs.len() - size_of::<u32>() }
         });
+
         put_len(&mut self.blocks, record.as_bytes().len());
         self.blocks.extend_from_slice(record.as_bytes());
         record.put_as_stub(&mut self.stubs);
         open.entry.end = record.next_position();
         open.entry.record_bytes += record.size() as u64;
+
         if self.blocks.len() - start < BLOCK_BYTES {
             return Ok(false);
         }
@@ -77,7 +95,8 @@ impl HistoryWriter {
         if self.blocks.len() < GROUP_BYTES {
             return Ok(false);
         }
-        self.write_group(false).map(|()| true)
+        self.write_group(false)?;
+        Ok(true)
     }
 
     /// Makes the content of all files durable, but not their names, and returns them.
@@ -88,9 +107,8 @@ impl HistoryWriter {
     }
 
     fn end_block(&mut self) {
-        let (Some((start, length_at)), Some(open)) = (self.block.take(), &self.open) else {
-            return;
-        };
+        let Some(UnfinishedBlock { start, length_at }) = self.block.take() else { return };
+        let Some(open) = &self.open else { return };
         seal_frame(&mut self.blocks[start..], open.entry.salt, open.offset + start as u64);
         put_len(&mut &mut self.stubs[length_at..], self.blocks.len() - start);
     }
@@ -110,6 +128,7 @@ impl HistoryWriter {
             open.entry.groups.push(sizes);
             open.offset = stubs.end;
         }
+
         let is_complete = is_last || open.offset >= FILE_BYTES;
         if is_complete || open.entry.groups.len().is_multiple_of(SYNC_GROUPS) {
             open.file.sync().map_err(io_context("sync", path))?;
@@ -124,10 +143,14 @@ impl HistoryWriter {
 
 impl Drop for HistoryWriter {
     fn drop(&mut self) {
-        let open = self.open.take().map(|open| open.claim);
-        open.iter()
-            .chain(self.complete.iter().map(|it| &it.claim))
-            .for_each(|it| it.remove_unlisted());
+        // Close the unfinished file before removing it.
+        let unfinished = self.open.take().map(|open| open.claim);
+        if let Some(claim) = &unfinished {
+            claim.remove_unlisted();
+        }
+        for file in &self.complete {
+            file.claim.remove_unlisted();
+        }
     }
 }
 
@@ -136,10 +159,14 @@ impl UnfinishedFile {
         let (claim, file) = dir.create()?;
         let header = file_header::encode(MAGIC, dir.format.get());
         file.write_at(0, &header).map_err(io_context("write", &claim.path))?;
-        let end = Position::default();
-        let groups = Vec::new();
         let salt = claim.id.wrapping_add(first.digest());
-        let entry = HistoryFileEntry { id: claim.id, salt, end, record_bytes: 0, groups };
+        let entry = HistoryFileEntry {
+            id: claim.id,
+            salt,
+            end: Position::default(),
+            record_bytes: 0,
+            groups: Vec::new(),
+        };
         Ok(Self { claim, file, entry, index: Vec::new(), offset: FILE_HEADER_BYTES })
     }
 }

@@ -87,9 +87,8 @@ pub fn encode(
     sections: impl Iterator<Item = Result<Section>>,
     sink: impl FnMut(&[u8]) -> Result<()>,
 ) -> Result<SnapshotDigest> {
-    let buf = BytesMut::new();
-    let hash = XxHash3_64::new();
-    let mut out = SnapshotWriter { sink, buf, written: 0, hash };
+    let mut out =
+        SnapshotWriter { sink, buf: BytesMut::new(), written: 0, hash: XxHash3_64::new() };
     let mut crc = put_header(&mut out.buf, header);
     let mut count: u64 = 0;
     for section in sections {
@@ -105,6 +104,7 @@ pub fn encode(
         }
     }
     out.flush()?;
+
     let hash = out.hash.finish();
     let mut body = BytesMut::new();
     body.put_u64_le(count);
@@ -207,6 +207,7 @@ pub(super) fn open(
         failed: false,
         damaged_sections: 0,
     };
+
     let prologue = sections.read(PROLOGUE_BYTES)?;
     let (covered, stored) = prologue.split_at(PROLOGUE_BYTES - 4);
     if stored != checksum(0, covered).to_le_bytes() {
@@ -219,6 +220,7 @@ pub(super) fn open(
     if length > MAX_SECTION_BYTES {
         return Err(corrupt_error(path, 0, format!("the header has {length} bytes")));
     }
+
     let body = sections.read(length)?;
     sections.crc = checksum(0, &body);
     if reader.u32("header checksum") != Ok(sections.crc) {
@@ -274,9 +276,11 @@ impl SnapshotReader {
                 Ok(None) => return Ok(()),
                 Ok(Some(_)) => follows_damage = false,
                 Err(error) => {
-                    if !std::mem::replace(&mut follows_damage, true) {
+                    if !follows_damage {
                         report(error)?;
                     }
+                    follows_damage = true;
+                    // Only after a wrong checksum is the start of the next section known.
                     if self.damaged_sections == damaged_sections {
                         return Ok(());
                     }
@@ -287,7 +291,7 @@ impl SnapshotReader {
 
     fn read_section(&mut self) -> Result<Option<Section>> {
         let offset = self.offset();
-        // A copy, because the buffer can be used again only if nothing refers to it.
+        // Copy the header: the read buffer can be reused only if no slice of it is still alive.
         let mut header = [0; SECTION_HEADER_BYTES];
         header.copy_from_slice(&self.read(SECTION_HEADER_BYTES)?);
         let (covered, stored) = header.split_at(SECTION_HEADER_BYTES - 4);
@@ -296,6 +300,7 @@ impl SnapshotReader {
         let bytes = self.read(length)?;
         let crc = checksum(checksum(self.crc, covered), &bytes);
         if stored != crc.to_le_bytes() {
+            // Continue from the stored checksum, so that `find_damage` can check the next section.
             self.crc = u32::from_le_bytes(*header.last_chunk().expect("a header has a checksum"));
             self.damaged_sections += 1;
             return Err(corrupt_error(&self.path, offset, "checksum mismatch in a section"));

@@ -64,14 +64,12 @@ impl IncomingSnapshot {
                 (path, 0)
             }
         };
-        let inner = Arc::clone(inner);
-        let verified_header = None;
         Ok(Self {
-            inner,
+            inner: Arc::clone(inner),
             id,
             path,
             received_bytes,
-            verified_header,
+            verified_header: None,
             replacement: None,
             is_finished: false,
         })
@@ -131,7 +129,7 @@ impl IncomingSnapshot {
 
     /// Replaces the checked file by one with the same header and other sections.
     ///
-    /// A received snapshot lists the history files of its sender, and this member has other ones.
+    /// A received snapshot lists the history files of its sender, but this member has its own.
     pub fn replace(
         &mut self,
         sections: impl Iterator<Item = Result<Section>>,
@@ -143,8 +141,12 @@ impl IncomingSnapshot {
         let written = file::write(&*new, &path, &header, sections);
         drop(new);
         // If a removal fails, the next open removes the file.
-        let digest = written.inspect_err(|_| drop(vfs.remove(&path)))?;
-        drop(vfs.remove(&std::mem::replace(&mut self.path, path)));
+        if written.is_err() {
+            let _ = vfs.remove(&path);
+        }
+        let digest = written?;
+        let received_path = std::mem::replace(&mut self.path, path);
+        let _ = vfs.remove(&received_path);
         self.replacement = Some(digest);
         Ok(SnapshotInfo::new(header, digest))
     }
@@ -217,7 +219,9 @@ impl Drop for IncomingSnapshot {
             return;
         }
         if self.replacement.is_some() {
-            return self.remove();
+            // The file is no longer the received one, so no transfer can continue it.
+            self.remove();
+            return;
         }
         let path = std::mem::take(&mut self.path);
         let partial = PartialSnapshot { id: self.id, path, received_bytes: self.received_bytes };

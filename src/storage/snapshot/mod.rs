@@ -97,10 +97,10 @@ struct SnapshotDirState {
     /// The last received snapshot, if its installation may be incomplete. It does not count towards
     /// `max_snapshots`.
     adopted: Option<LogPosition>,
-    /// The snapshots that another member received parts of since the last one was written. They do
-    /// not count either, because a transfer can take longer than the time between two snapshots.
+    /// The snapshots of which parts were sent since the last snapshot was written. They do not
+    /// count either, because a transfer can take longer than the time between two snapshots.
     sent: VecSet<LogPosition>,
-    /// The same, from before the last snapshot was written.
+    /// The value that `sent` had when the last snapshot was written.
     sent_before: VecSet<LogPosition>,
     /// An incomplete received file that no [`IncomingSnapshot`] has open.
     partial: Option<incoming::PartialSnapshot>,
@@ -152,14 +152,16 @@ impl SnapshotStore {
     /// Checks the whole content of the newest snapshot file on the device.
     pub(super) fn verify_newest(&self) -> Result<()> {
         let newest = self.inner.state.lock().infos.keys().next_back().copied();
-        let Some((key, path)) = newest.map(|key| (key, self.path(key))) else { return Ok(()) };
+        let Some(key) = newest else { return Ok(()) };
+        let path = self.path(key);
         let file = self.inner.vfs.open_direct(&path).map_err(io_context("open", &path))?;
         let (header, sections) = file::open(file, &path)?;
         self.inner.check_header(&path, key, &header)?;
-        sections.verify().map(drop)
+        sections.verify()?;
+        Ok(())
     }
 
-    /// Removes the oldest snapshots if more than `max` count.
+    /// Removes the oldest snapshots until `max` are left, not counting those being transferred.
     pub(super) fn prune_to(&self, max: usize) {
         let sent = self.inner.state.lock().sent.clone();
         self.inner.prune_to(max, &sent);
@@ -186,7 +188,10 @@ impl SnapshotStore {
         key: Option<LogPosition>,
         receiver: &mut dyn StateReceiver,
     ) -> Result<Option<SnapshotInfo>> {
-        let Some(key) = key else { return receiver.restore(None).map(|()| None) };
+        let Some(key) = key else {
+            receiver.restore(None)?;
+            return Ok(None);
+        };
         let (header, mut sections) = self.inner.open(key)?;
         receiver.restore(Some((&header, &mut sections)))?;
         Ok(Some(SnapshotInfo::new(header, sections.verify()?)))
@@ -204,7 +209,7 @@ impl SnapshotStore {
     pub(super) fn load(
         &self,
         match_snapshot: impl Fn(LogPosition) -> SnapshotMatch,
-        needed: bool,
+        needs_snapshot: bool,
         mut restore: impl FnMut(LogPosition) -> Result<SnapshotInfo>,
     ) -> Result<Option<SnapshotInfo>> {
         let inner = &*self.inner;
@@ -219,7 +224,8 @@ impl SnapshotStore {
                 continue;
             }
             let wanted = chosen.is_none() && match_snapshot(key) == SnapshotMatch::Usable;
-            match if wanted { restore(key) } else { inner.check(key) } {
+            let checked = if wanted { restore(key) } else { inner.check(key) };
+            match checked {
                 Ok(info) => {
                     if wanted {
                         chosen = Some(info.clone());
@@ -230,10 +236,15 @@ impl SnapshotStore {
                 Err(error) => return Err(error),
             }
         }
+
         let changed = !not_installed.is_empty() || !damaged_files.is_empty();
-        if chosen.is_none() && needed {
-            return damaged_files.into_iter().next().map_or(Ok(None), |(_, error)| Err(error));
+        if chosen.is_none() && needs_snapshot {
+            return match damaged_files.into_iter().next() {
+                Some((_, error)) => Err(error),
+                None => Ok(None),
+            };
         }
+
         for path in not_installed {
             tracing::warn!(path = %path.display(), "a snapshot that the log lacks is removed");
             inner.vfs.remove(&path).map_err(io_context("remove", &path))?;
@@ -264,12 +275,13 @@ impl SnapshotStore {
         let key = header.metadata.position();
         let temp = inner.temp_path(key, "tmp");
         let path = inner.path(key);
-        let info = write(&*inner.vfs, &temp, &path, header, sections).inspect_err(|_| {
+        let written = write(&*inner.vfs, &temp, &path, header, sections);
+        if written.is_err() && !inner.state.lock().infos.contains_key(&key) {
             // The name may exist without being durable. Nothing else would remove that file.
-            if !inner.state.lock().infos.contains_key(&key) {
-                let _ = inner.vfs.remove(&path);
-            }
-        })?;
+            let _ = inner.vfs.remove(&path);
+        }
+        let info = written?;
+
         {
             let mut state = inner.state.lock();
             state.infos.insert(key, info.clone());
@@ -449,12 +461,14 @@ fn write(
     let written = file::write(&*file, temp, header, sections);
     drop(file);
     let written = written.and_then(|digest| {
-        vfs.rename(temp, path).map_err(io_context("rename", temp)).map(|()| digest)
+        vfs.rename(temp, path).map_err(io_context("rename", temp))?;
+        Ok(digest)
     });
-    let SnapshotDigest { file_bytes, hash } = written.inspect_err(|_| {
+    if written.is_err() {
         // If the removal fails, the next open or the next `save` removes the file.
         let _ = vfs.remove(temp);
-    })?;
+    }
+    let SnapshotDigest { file_bytes, hash } = written?;
     let dir = parent_dir(path);
     vfs.sync_dir(dir).map_err(io_context("sync", dir))?;
     Ok(SnapshotInfo { format: header.format, metadata: header.metadata.clone(), file_bytes, hash })

@@ -7,8 +7,7 @@ use super::super::tests::{open_in, sections, test_header};
 use super::*;
 use crate::testing::effort::proptest_cases;
 use crate::testing::rng::{Seed, SimRng};
-use crate::testing::simulated_disk::MemoryDisk;
-use crate::testing::simulated_disk::Plan;
+use crate::testing::simulated_disk::{MemoryDisk, Plan};
 
 /// Reads a file with these bytes as a snapshot, to its end.
 fn read(bytes: &[u8]) -> Result<(SnapshotHeader, Vec<Section>)> {
@@ -62,7 +61,9 @@ fn save_replaces_the_file_completely_or_not_at_all() {
     let before = saved.counters().operations;
     save(&saved, 6).unwrap();
     for at in 0..saved.counters().operations - before {
-        for (plan, seed) in (0..8).flat_map(|it| [(Plan::StopAt(at), it), (Plan::FailAt(at), it)]) {
+        for (plan, seed) in
+            (0..8).flat_map(|seed| [(Plan::StopAt(at), seed), (Plan::FailAt(at), seed)])
+        {
             let memory = MemoryDisk::new();
             save(&memory, 5).unwrap();
             memory.plan(plan);

@@ -55,7 +55,7 @@ pub struct DamageSink<'a> {
 }
 
 impl DamageSink<'_> {
-    /// Reports an error that occurred in `path`. Returns the error if it is no damage.
+    /// Reports an error that occurred in `path`. Returns the error instead if it is not damage.
     pub fn report(&mut self, path: &Path, error: Error) -> Result<()> {
         self.report_keys(path, error, Vec::new())
     }
@@ -91,7 +91,8 @@ impl DamageSink<'_> {
         match file.read_at(offset, buf).map_err(|error| io_error("read", path, error)) {
             Ok(read) => Ok(Some(read)),
             Err(error) if is_damage(&error) => {
-                self.report(path, corrupt_error(path, offset, error)).map(|()| None)
+                self.report(path, corrupt_error(path, offset, error))?;
+                Ok(None)
             }
             Err(error) => Err(error),
         }

@@ -3,6 +3,10 @@
 //! All access goes through a [`ReadOnlyVfs`]. Recovery rejects a damaged log. This module instead
 //! divides it into *runs*: each run is a log that ends at a damaged place, and the next one begins
 //! after the last damage in that segment, or with the next segment. An intact log has one run.
+//!
+//! With one parser for each file, inspection and a node agree on what is damaged. Opening a node on
+//! a copy instead would need room for the copy, would repair what the operator wants to see, and
+//! would stop at the first damage.
 
 mod damage;
 mod view;
@@ -35,7 +39,7 @@ pub struct StoppedDirs {
     pub vfs: Arc<ReadOnlyVfs>,
     pub data_dir: PathBuf,
     pub wal_dir: PathBuf,
-    /// From the identity, or else from the first intact header of a segment.
+    /// The owner from the identity file, or else from the first intact header of a segment.
     pub owner: Option<Identity>,
     pub name: Option<String>,
     pub cluster: ClusterId,
@@ -51,7 +55,7 @@ pub struct StoppedDirs {
 pub struct LogRun {
     /// The log from the beginning of this run.
     start: UnreadLog,
-    /// Contains no entries.
+    /// The terms and the hard state of the run. It contains no entries.
     log: RecoveredLog,
     pub is_cut_by_damage: bool,
 }
@@ -77,7 +81,7 @@ impl StoppedDirs {
         let marks = HealingMarks::among(&names);
         names.extend(list(&vfs, &snapshot_dir)?.into_iter().chain(list(&vfs, &wal_dir)?));
         let clusters: VecSet<_> =
-            names.iter().filter_map(|it| healing::aside_cluster(it)).collect();
+            names.iter().filter_map(|name| healing::aside_cluster(name)).collect();
         let aside = aside.or(marks.setting_aside);
         vfs.aside_suffix = aside.map(|cluster| healing::aside_suffix(&cluster.to_string()));
         vfs.is_partly_renamed = aside.is_some() && aside == marks.setting_aside;
@@ -102,8 +106,10 @@ impl StoppedDirs {
             Err(error) if is_damage(&error) => (None, Some(error)),
             Err(error) => return Err(error),
         };
+
         let segments = wal::list(&vfs, &wal_dir)?;
-        let in_log = || segments.iter().find_map(|it| wal::find_owner(&vfs, &wal_dir, *it));
+        let in_log =
+            || segments.iter().find_map(|sequence| wal::find_owner(&vfs, &wal_dir, *sequence));
         let owner = found.as_ref().map(|found| found.owner).or_else(in_log);
         let vfs = Arc::new(vfs);
         let snapshots = SnapshotStore::new(vfs.clone(), snapshot_dir, usize::MAX);
@@ -142,18 +148,25 @@ impl StoppedDirs {
         let Some(owner) = self.owner.filter(|_| !unread.segments.is_empty()) else {
             let text =
                 "it has no readable log segment: if the log is elsewhere, name its directory";
-            return sink.report(dir, Error::corrupt(text)).map(|()| runs);
+            sink.report(dir, Error::corrupt(text))?;
+            return Ok(runs);
         };
         while !unread.segments.is_empty() {
             let start = unread.clone();
+            // Treat all entries as covered by a snapshot, so that none are kept.
             let all = Index::new(u64::MAX);
             let (log, error) = wal::recover_prefix(vfs, dir, &owner, &mut unread, all, &mut drop);
             let opened = start.segments.len() - unread.segments.len();
-            // A segment has only one tail.
+            // A segment has only one tail, so do not search the segment again if this run began at
+            // its tail.
             let may_have_tail = error.is_some() && (opened > 1 || start.tail.is_none());
             let last = start.segments[opened - 1];
-            runs.extend(log.map(|log| LogRun { start, log, is_cut_by_damage: error.is_some() }));
-            error.map_or(Ok(()), |error| sink.report(dir, error))?;
+            if let Some(log) = log {
+                runs.push(LogRun { start, log, is_cut_by_damage: error.is_some() });
+            }
+            if let Some(error) = error {
+                sink.report(dir, error)?;
+            }
             if may_have_tail && let Some(tail) = wal::find_intact_tail(vfs, dir, last)? {
                 unread.segments.push_front(last);
                 unread.tail = Some(tail);
@@ -191,7 +204,7 @@ impl StoppedDirs {
         let total = |dir: &Path, is_selected: fn(&str) -> bool| -> Result<u64> {
             let names = list(&*self.vfs, dir)?.into_iter().filter(|name| is_selected(name));
             let sizes = names.map(|name| file_bytes(&*self.vfs, &dir.join(name)));
-            // The call that reads the file reports the damage.
+            // Skip a damaged file here. The call that reads it reports the damage.
             sizes.filter(|size| !size.as_ref().is_err_and(damage::is_damage)).sum()
         };
         let dir = self.data_dir.join(SNAPSHOT_DIR);
@@ -213,6 +226,7 @@ impl StoppedDirs {
                 sink.report(&self.data_dir, missing_snapshot_error())?;
             }
         }
+
         for (key, path) in files {
             let mut is_intact = true;
             let checked = self.open_snapshot(key).and_then(|(_, sections)| {
@@ -221,13 +235,17 @@ impl StoppedDirs {
                     sink.report(&path, error)
                 })
             });
-            checked
-                .and_then(|()| {
-                    let added = listed.add(&mut self.open_snapshot(key)?.1);
-                    if is_intact { added } else { Ok(()) }
-                })
-                .or_else(|error| sink.report(&path, error))?;
+            let checked = checked.and_then(|()| {
+                let (_, mut sections) = self.open_snapshot(key)?;
+                let added = listed.add(&mut sections);
+                // The damage of the snapshot is already reported. Its list may still be readable.
+                if is_intact { added } else { Ok(()) }
+            });
+            if let Err(error) = checked {
+                sink.report(&path, error)?;
+            }
         }
+
         listed.verify(self.snapshots.history(), sink)?;
         let dir = self.data_dir.join(SNAPSHOT_DIR);
         let is_unlisted =
@@ -250,11 +268,14 @@ impl StoppedDirs {
 
     /// Checks the sectors, and then the records. Returns the log if it is intact.
     fn verify_log(&self, sink: &mut DamageSink<'_>) -> Result<Option<LogRun>> {
-        // Both checks can find the same sector.
+        // Both checks can find the same damaged sector. Report it only once.
         let mut sectors = BTreeSet::new();
         let mut found = |damage: Damage| {
-            let sector = damage.offset.map(|at| (damage.path.clone(), sector::start_of(at)));
-            if sector.is_none_or(|sector| sectors.insert(sector)) {
+            let is_new = match damage.offset {
+                Some(at) => sectors.insert((damage.path.clone(), sector::start_of(at))),
+                None => true,
+            };
+            if is_new {
                 (sink.found)(damage);
             }
         };
@@ -263,7 +284,8 @@ impl StoppedDirs {
             wal::verify_sectors(&*self.vfs, &self.wal_dir, sequence, once)?;
         }
         let mut runs = self.log_runs(once)?;
-        Ok(runs.pop().filter(|run| runs.is_empty() && !run.is_cut_by_damage))
+        let is_intact = matches!(&runs[..], [run] if !run.is_cut_by_damage);
+        Ok(if is_intact { runs.pop() } else { None })
     }
 }
 
@@ -303,7 +325,7 @@ pub fn file_bytes(vfs: &dyn Vfs, path: &Path) -> Result<u64> {
 pub fn check_is_backup(vfs: &dyn Vfs, path: &Path) -> Result<()> {
     let file = vfs.open(path, OpenMode::Read).map_err(io_context("open", path))?;
     let mut start = [0; SECTOR_BYTES];
-    // The call that reads the backup reports an error of the disk.
+    // Ignore an error of the disk here. The call that reads the backup reports it.
     let read = file.read_at(0, &mut start).unwrap_or(0);
     if snapshot::is_other_kind(&start[..read]) {
         let text = format!("{} is not a backup of quorate, or has lost its header", path.display());
@@ -342,7 +364,7 @@ fn no_data_error(
     }
     let children = list(vfs, dir).unwrap_or_default().into_iter().map(|name| dir.join(name));
     let mut near = children.chain(dir.parent().map(Path::to_owned));
-    if let Some(other) = near.find(|it| file_bytes(vfs, &it.join(IDENTITY_FILE)).is_ok()) {
+    if let Some(other) = near.find(|dir| file_bytes(vfs, &dir.join(IDENTITY_FILE)).is_ok()) {
         text += &format!("; try {}", other.display());
     }
     Error::invalid(text)

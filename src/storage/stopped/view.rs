@@ -16,7 +16,8 @@ pub struct ReadOnlyVfs {
     on_read: ReadCounter,
     /// If set, the view has the files with this suffix, under their original names.
     pub(super) aside_suffix: Option<String>,
-    /// Whether it also has the other files, because the renaming was interrupted.
+    /// Whether the view also has the files without the suffix, because the renaming was
+    /// interrupted.
     pub(super) is_partly_renamed: bool,
 }
 

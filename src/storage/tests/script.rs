@@ -31,6 +31,8 @@ use crate::storage::*;
 use crate::testing::rng::{Seed, SimRng};
 use crate::testing::simulated_disk::{MemoryDisk, Plan};
 
+/// An error means that the script itself is wrong. An error of the storage is an expected output,
+/// so the commands return it as an inner `Result`.
 type StorageScriptResult<T = String> = std::result::Result<T, Box<dyn StdError>>;
 
 struct StorageScriptRunner {
@@ -53,7 +55,9 @@ fn run_all(dir_name: &str) {
     let mut paths: Vec<_> =
         std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
-    paths.iter().for_each(|path| run(path));
+    for path in &paths {
+        run(path);
+    }
 }
 
 #[test]

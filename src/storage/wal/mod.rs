@@ -189,15 +189,17 @@ impl Wal {
             hard_state: recovered.hard_state,
             last: recovered.terms.last(),
         };
-        let mut files = Vec::new();
+        let mut spare_files = Vec::new();
         for path in spares {
-            files.extend(SpareFile::read(&*config.vfs, path)?);
+            spare_files.extend(SpareFile::read(&*config.vfs, path)?);
         }
+
         let sequence = recovered.next_sequence;
         let chain = recovered.previous_chain;
-        let spare = files.pop();
+        let spare = spare_files.pop();
         let next = ClosedSegment::create(&config, &state, sequence, chain, spare.as_ref(), false)?;
         sync_dir(&config)?;
+
         let mut sealed = VecDeque::from(std::mem::take(&mut recovered.sealed));
         if let Some(last) = recovered.last_segment.take() {
             sealed.push_back(if last.is_sealed {
@@ -208,7 +210,7 @@ impl Wal {
         }
         let current = next.open(&config)?;
         let mut wal = Self::new(config, sealed, current, state);
-        wal.spares = files;
+        wal.spares = spare_files;
         Ok(wal)
     }
 
@@ -218,17 +220,15 @@ impl Wal {
         current: Segment,
         state: WalState,
     ) -> Self {
-        let spares = Vec::new();
-        let pending = state.clone();
         Self {
             config,
             sealed,
             current,
             next: None,
             has_unsynced_names: false,
-            spares,
+            spares: Vec::new(),
+            pending: state.clone(),
             synced: state,
-            pending,
             is_low_on_space: false,
             syncs: 0,
             rotations: 0,
@@ -299,7 +299,8 @@ impl Wal {
                 return Ok(LogRoom::None);
             }
             let mut room = wal.current.allocate(bytes)?;
-            // The spare files only make the log faster, so they give way on a full disk.
+            // The spare files only make the log faster, so remove them if the disk is short of
+            // space.
             while (room != LogRoom::Enough || wal.is_low_on_space)
                 && let Some(spare) = wal.spares.pop()
             {
@@ -320,10 +321,11 @@ impl Wal {
         self.run_unless_failed(|wal| {
             // `sync_names` makes each removal durable before the next one. Otherwise, a crash could
             // leave a gap between the segments.
-            while wal.sync_names()?
-                && wal.sealed.front().is_some_and(|oldest| oldest.highest <= upto)
-                && let Some(oldest) = wal.sealed.pop_front()
-            {
+            while wal.sync_names()? {
+                if wal.sealed.front().is_none_or(|oldest| oldest.highest > upto) {
+                    break;
+                }
+                let oldest = wal.sealed.pop_front().expect("the queue has a first segment");
                 if unless_exhausted(wal.recycle(&oldest))?.is_none() {
                     wal.sealed.push_front(oldest);
                     break;
@@ -394,11 +396,12 @@ impl Wal {
             let created =
                 ClosedSegment::create(&self.config, &self.synced, sequence, chain, spare, true);
             let Some(created) = unless_exhausted(created)? else { return Ok(true) };
-            let is_reused = self.spares.pop().is_some();
-            self.reused_files += u64::from(is_reused);
+            let reused_spare = self.spares.pop();
+            self.reused_files += u64::from(reused_spare.is_some());
             self.next = Some(created);
             self.has_unsynced_names = true;
         }
+
         if !self.sync_names()? {
             return Ok(false);
         }

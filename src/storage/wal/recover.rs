@@ -67,7 +67,10 @@ impl RecoveredLog {
     /// Such records are written only after the previous segment has a durable seal, and the
     /// preamble is durable before the segment gets its name.
     pub(in crate::storage) fn make_durable(&self, vfs: &dyn Vfs) -> Result<()> {
-        self.last_segment.as_ref().map_or(Ok(()), |last| last.make_durable(vfs))
+        match &self.last_segment {
+            Some(last) => last.make_durable(vfs),
+            None => Ok(()),
+        }
     }
 }
 
@@ -75,7 +78,7 @@ impl RecoveredLog {
 #[derive(Clone)]
 pub(in crate::storage) struct UnreadLog {
     pub(in crate::storage) segments: VecDeque<u64>,
-    /// The place in the first of them at which reading begins, if not at its start.
+    /// The place in the first segment at which reading begins, or `None` for its start.
     pub(in crate::storage) tail: Option<IntactTail>,
 }
 
@@ -131,7 +134,7 @@ pub(in crate::storage) fn recover_prefix(
     (prefix.finish(dir, segments).ok(), error)
 }
 
-/// Adds the records of the segments to `log`. Removes each one that it opens from `unread`.
+/// Adds the records of the segments to `log`. Removes each opened segment from `unread`.
 fn read_segments(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -152,28 +155,32 @@ fn read_segments(
         unread.segments.pop_front();
         let file = vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
         let header = SegmentHeader::read_checked(&*file, &path, sequence, owner)?;
-        let follows = previous.map_or(Ok(()), |previous| log.check_link(previous, &header));
-        follows.map_err(|cause| corrupt_error(&path, 0, cause))?;
+        if let Some(previous) = previous {
+            log.check_link(previous, &header).map_err(|cause| corrupt_error(&path, 0, cause))?;
+        }
+
         let mut scan = SegmentScanner::new(&*file, &path, header);
         let is_first = previous.is_none();
         let mut position = 0;
         if let Some(tail) = tail.take() {
             position = PREAMBLE_RECORDS;
             scan.skip_to(&tail, position)?;
-            log.begin_without_preamble(tail.floor).map_err(|it| corrupt_error(&path, 0, it))?;
+            log.begin_without_preamble(tail.floor)
+                .map_err(|cause| corrupt_error(&path, 0, cause))?;
         }
         while let Some((offset, record)) = scan.next()? {
             if position < PREAMBLE_RECORDS && log.lacks_preamble {
                 log.adopt_preamble(&record);
             }
-            let known = log.check_preamble(&record, position, is_first);
-            let taken = known.and_then(|()| log.add_record(record, header.last_before));
-            taken.map_err(|cause| corrupt_error(&path, offset, cause))?;
+            let corrupt = |cause| corrupt_error(&path, offset, cause);
+            log.check_preamble(&record, position, is_first).map_err(corrupt)?;
+            log.add_record(record, header.last_before).map_err(corrupt)?;
             position += 1;
             if log.has_many_committed() {
                 pass_on(log.take_committed());
             }
         }
+
         let scanned = scan.finish()?;
         if scanned.records < PREAMBLE_RECORDS {
             let cause = "the log start or the hard state is missing";
@@ -181,6 +188,7 @@ fn read_segments(
         }
         segments.push(scanned);
     }
+
     if let Some(last) = segments.last().filter(|last| last.is_sealed) {
         let missing = dir.join(segment::file_name(last.segment.header.sequence + 1));
         let text = format!("{} is missing, but the segment before it", missing.display());
@@ -188,7 +196,7 @@ fn read_segments(
     }
     let is_last_empty = segments.last().is_some_and(|last| last.records == PREAMBLE_RECORDS);
     let sealed = segments.len().saturating_sub(1 + usize::from(is_last_empty));
-    if let Some(unsealed) = segments[..sealed].iter().find(|read| !read.is_sealed) {
+    if let Some(unsealed) = segments[..sealed].iter().find(|scanned| !scanned.is_sealed) {
         let cause = "the segment has no seal, but a later segment exists";
         return Err(corrupt_error(&unsealed.segment.path, unsealed.segment.end, cause));
     }
@@ -215,8 +223,9 @@ const PASSED_BYTES: usize = 1 << 20;
 #[derive(Default)]
 struct LogBuilder {
     log_start: Option<LogStart>,
-    /// Contains the position before the first entry. If old segments were released, it is after the
-    /// log start. A snapshot then covers at least all entries of the released segments.
+    /// The terms of the entries, and their floor: the position before the first entry. If old
+    /// segments were released, the floor is after the log start. A snapshot then covers at least
+    /// all entries of the released segments.
     terms: EntryTerms,
     /// The entries after `passed`.
     entries: Vec<Entry>,
@@ -239,11 +248,16 @@ impl LogBuilder {
         self.add_record(WalRecord::LogStart(unknown), floor)
     }
 
-    /// Takes over a record of the first preamble after a tail.
+    /// Adopts the log start or the hard state from the first preamble after a tail.
+    ///
+    /// The records before the tail are lost, so there is nothing to compare this preamble with.
     fn adopt_preamble(&mut self, record: &WalRecord) {
         match record {
             WalRecord::LogStart(log_start) => self.log_start = Some(log_start.clone()),
-            WalRecord::HardState(state) => (self.hard_state, self.lacks_preamble) = (*state, false),
+            WalRecord::HardState(state) => {
+                self.hard_state = *state;
+                self.lacks_preamble = false;
+            }
             WalRecord::Entry(_) | WalRecord::Seal => {}
         }
     }
@@ -327,6 +341,7 @@ impl LogBuilder {
                         log_start.metadata.index
                     ));
                 }
+
                 let start = log_start.metadata.position();
                 let is_released = current.is_none() && last_before.index > start.index;
                 let floor = if is_released { last_before } else { start };
@@ -355,6 +370,7 @@ impl LogBuilder {
         if entry.index <= self.passed && self.passed > self.covered {
             return Err(format!("entry {} replaces a committed entry", entry.index));
         }
+
         self.truncate(entry.index);
         let term = self.terms.last().term;
         if entry.term < term {
@@ -413,13 +429,13 @@ impl LogBuilder {
         };
         // The torn batch is in the last segment with records, or in the empty segment after it.
         let truncated =
-            [&last, &empty].into_iter().flatten().find_map(|read| read.truncated.clone());
+            [&last, &empty].into_iter().flatten().find_map(|scanned| scanned.truncated.clone());
         Ok(RecoveredLog {
             log_start,
             terms: self.terms,
             entries: self.entries,
             hard_state,
-            sealed: segments.into_iter().map(|read| read.segment).collect(),
+            sealed: segments.into_iter().map(|scanned| scanned.segment).collect(),
             previous_chain: last.as_ref().map_or(0, |last| last.chain_before_seal),
             last_segment: last,
             next_sequence,

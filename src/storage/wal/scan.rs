@@ -58,6 +58,14 @@ impl StopReason {
     }
 }
 
+/// Why and where the records of a segment end.
+#[derive(Clone, Copy)]
+struct ScanStop {
+    reason: StopReason,
+    /// The offset of the sector at which reading stopped.
+    sector: u64,
+}
+
 /// A segment that was read completely.
 #[derive(Debug)]
 pub(super) struct ScannedSegment {
@@ -118,9 +126,9 @@ pub(super) struct SegmentScanner<'a> {
     chain: u32,
     /// The value of `chain` before the last record.
     previous_chain: u32,
-    /// The reason why reading stopped, and the offset of the sector where it stopped. The sectors
-    /// after it are read only for `synced_end` and `last_valid_sector`.
-    stop: Option<(StopReason, u64)>,
+    /// Set once no further record can be read. The later sectors are then read only for
+    /// `synced_end` and `last_valid_sector`.
+    stop: Option<ScanStop>,
     highest: Index,
     is_sealed: bool,
     /// Everything before this offset was durable when one of the valid sectors was written.
@@ -177,7 +185,8 @@ impl<'a> SegmentScanner<'a> {
             return Ok(None);
         }
         let Some(length) = record::record_bytes(&self.stream) else {
-            self.stop = Some((StopReason::Zeros, sector::start_of(offset)));
+            self.stop =
+                Some(ScanStop { reason: StopReason::Zeros, sector: sector::start_of(offset) });
             return Ok(None);
         };
         if !self.fill(length)? {
@@ -186,9 +195,13 @@ impl<'a> SegmentScanner<'a> {
         let decoded = record::decode(self.stream.split_to(length).freeze(), self.chain);
         let decoded = decoded.map_err(|error| corrupt_error(self.path, offset, error))?;
         let Some((record, chain)) = decoded else {
-            self.stop = Some((StopReason::BrokenChain, sector::start_of(offset)));
+            self.stop = Some(ScanStop {
+                reason: StopReason::BrokenChain,
+                sector: sector::start_of(offset),
+            });
             return Ok(None);
         };
+
         self.content_position += length as u64;
         self.previous_chain = std::mem::replace(&mut self.chain, chain);
         self.records += 1;
@@ -228,7 +241,8 @@ impl<'a> SegmentScanner<'a> {
     /// zeros. Returns the content of the last sector up to `end`.
     fn truncate_unconfirmed(&mut self, end: u64) -> Vec<u8> {
         let last = sector::start_of(end);
-        // A sector can claim that more than the records is durable.
+        // The subtraction saturates, because a forged sector can claim a synced end after the end
+        // of the records.
         let complete_bytes = usize::try_from(last.saturating_sub(self.unconfirmed_from))
             .expect("these sectors are in memory");
         let used_bytes = usize::try_from(end - last).expect("an offset within a sector");
@@ -242,8 +256,13 @@ impl<'a> SegmentScanner<'a> {
         content.to_vec()
     }
 
+    /// Decides why the records end at `end`, and fails if the cause is damage.
+    ///
+    /// Returns the place of a torn batch, or `None` if the log simply ends there.
     fn find_truncation(&mut self, end: u64) -> Result<Option<TruncatedTail>> {
-        let (stop, sector) = self.stop.unwrap_or((StopReason::EndOfFile, end));
+        let end_of_file = ScanStop { reason: StopReason::EndOfFile, sector: end };
+        let ScanStop { reason: stop, sector } = self.stop.unwrap_or(end_of_file);
+        // Any later sector may prove that more was durable, so read the rest of the file.
         while self.read_window()? {}
         let synced_end = self.synced_end;
         if end < synced_end {
@@ -254,6 +273,7 @@ impl<'a> SegmentScanner<'a> {
         if stop == StopReason::InvalidSector(SectorStatus::Corrupt) {
             return Err(corrupt_error(self.path, sector, stop.description()));
         }
+
         let has_partial_record =
             stop == StopReason::BrokenChain || self.stream.iter().any(|&byte| byte != 0);
         // One empty sector after the end is normal: every batch ends with one.
@@ -283,7 +303,8 @@ impl<'a> SegmentScanner<'a> {
                 return Ok(false);
             }
             if !self.read_window()? {
-                self.stop = Some((StopReason::EndOfFile, self.next_sector));
+                self.stop =
+                    Some(ScanStop { reason: StopReason::EndOfFile, sector: self.next_sector });
             }
         }
         Ok(true)
@@ -301,6 +322,7 @@ impl<'a> SegmentScanner<'a> {
         if self.stop.is_none() {
             self.stream.reserve(read);
         }
+
         let mut valid_bytes = 0;
         for sector in sectors {
             let offset = self.next_sector;
@@ -317,7 +339,8 @@ impl<'a> SegmentScanner<'a> {
                 valid_bytes += SECTOR_BYTES;
                 self.stream.extend_from_slice(sector::content(sector));
             } else {
-                self.stop = Some((StopReason::InvalidSector(status), offset));
+                self.stop =
+                    Some(ScanStop { reason: StopReason::InvalidSector(status), sector: offset });
             }
         }
         self.add_unconfirmed(valid_bytes);
@@ -327,14 +350,12 @@ impl<'a> SegmentScanner<'a> {
     /// Adds the first `len` bytes of the window to `unconfirmed`, and removes all sectors that a
     /// later one proves durable.
     fn add_unconfirmed(&mut self, len: usize) {
-        let known = sector::start_of(self.synced_end) - self.unconfirmed_from;
-        let known = usize::try_from(known).unwrap_or(usize::MAX);
-        let known_before = known.min(self.unconfirmed.len());
-        self.unconfirmed.drain(..known_before);
-        let known_new = (known - known_before).min(len);
-        let new = &self.window[known_new..len];
-        self.unconfirmed.extend_from_slice(new);
-        let known = (known_before + known_new) as u64;
-        self.unconfirmed_from += known;
+        let durable = sector::start_of(self.synced_end) - self.unconfirmed_from;
+        let durable = usize::try_from(durable).unwrap_or(usize::MAX);
+        let durable_old = durable.min(self.unconfirmed.len());
+        self.unconfirmed.drain(..durable_old);
+        let durable_new = (durable - durable_old).min(len);
+        self.unconfirmed.extend_from_slice(&self.window[durable_new..len]);
+        self.unconfirmed_from += (durable_old + durable_new) as u64;
     }
 }

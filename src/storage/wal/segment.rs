@@ -8,6 +8,12 @@
 //!
 //! A [`Segment`] is open for writing, and a [`ClosedSegment`] has no open file. Some operating
 //! systems cannot rename an open file, so a segment is closed before its file gets another name.
+//!
+//! A sync should overwrite blocks that exist, so that it writes no metadata of the file system. A
+//! segment therefore reuses a spare file, or writes zeros ahead of its records. `fallocate` is no
+//! substitute, because the first write to a reserved block still changes metadata: the test disk
+//! makes 4,200 syncs a second into reserved space, and 8,000 over written blocks. Filling a whole
+//! new segment with zeros would delay every open.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -80,7 +86,7 @@ impl SegmentHeader {
         sector::encode(&out, 0, SectorOwner::default(), 0)
     }
 
-    /// Decodes a header from the end of the format.
+    /// Decodes the fields of a header that follow the format.
     fn decode(format: Format, mut reader: ByteReader) -> Result<Self, Malformed> {
         let previous_chain = reader.u32("previous chain")?;
         let owner = Identity {
@@ -191,7 +197,10 @@ impl SpareFile {
         match header {
             Ok(header) => Ok(Some(Self { path, file_id: header.file_id })),
             Err(error) if error.is_io() => Err(error),
-            Err(_) => vfs.remove(&path).map_err(io_context("remove", &path)).map(|()| None),
+            Err(_) => {
+                vfs.remove(&path).map_err(io_context("remove", &path))?;
+                Ok(None)
+            }
         }
     }
 }
@@ -244,6 +253,7 @@ impl ClosedSegment {
             file_id: 0,
             synced_length: 0,
         };
+
         let empty = Self::empty(temp.clone(), header.with_seed(spare.map(|spare| spare.file_id)));
         let file = vfs.open(&temp, mode).map_err(io_context("create", &temp))?;
         let created = Segment::new(file, &empty, config.segment_bytes)
@@ -252,19 +262,22 @@ impl ClosedSegment {
                 vfs.rename(&temp, &path).map_err(io_context("rename", &temp))?;
                 Ok(Self { path, ..created })
             });
-        created.inspect_err(|_| {
-            if spare.is_none() {
-                // If the removal fails, the next open removes the file.
-                let _ = vfs.remove(&temp);
-            }
-        })
+        if created.is_err() && spare.is_none() {
+            // If the removal fails, the next open removes the file.
+            let _ = vfs.remove(&temp);
+        }
+        created
     }
 
     fn empty(path: PathBuf, header: SegmentHeader) -> Self {
-        let end = RECORDS_OFFSET;
-        let partial = Vec::new();
-        let highest = Index::default();
-        Self { path, header, end, partial, chain: header.seed, highest }
+        Self {
+            path,
+            header,
+            end: RECORDS_OFFSET,
+            partial: Vec::new(),
+            chain: header.seed,
+            highest: Index::default(),
+        }
     }
 
     /// Opens the segment, to add records after its last one.
@@ -289,11 +302,12 @@ pub(super) struct Segment {
     allocated_end: u64,
     /// The value of `allocated_end` at the last sync.
     synced_allocated_end: u64,
-    /// The largest length that a reserve has needed. It never decreases, so a full disk counts as
-    /// full until it has more room, and not only until the next request is smaller.
+    /// The largest file length that `allocate` has tried to reach, including the reserve. It never
+    /// decreases, so a disk stays full until it has more room, even if the next batch is smaller.
     reserve_end: u64,
     /// The size of the reserve. The file is extended to multiples of this size.
     step_bytes: u64,
+    /// See [`ClosedSegment::highest`].
     highest: Index,
 }
 
@@ -403,6 +417,7 @@ impl Segment {
         self.highest = self.highest.max(entry.index);
     }
 
+    /// Adds a record. `put` receives the checksum of the previous record, and returns the new one.
     pub(super) fn put(&mut self, put: impl FnOnce(&mut SectorWriter, u32) -> u32) {
         self.chain = put(&mut self.writer, self.chain);
     }

@@ -19,7 +19,7 @@ use crate::base::entry::LogPosition;
 use crate::base::vfs::{OpenMode, Vfs, VfsFile};
 use crate::error::Result;
 
-/// The number of bytes per read. It is small, because a failed read loses all of them.
+/// The number of bytes per read. It is small, because all sectors of a failed read count as lost.
 const WINDOW_BYTES: usize = 4096;
 
 /// The place in a damaged segment from which its records are intact.
@@ -59,6 +59,9 @@ fn search_segment(
     visit_sectors(file, path, header, |_, sector| {
         synced_end = synced_end.max(sector.map_or(0, sector::synced_end));
     })?;
+
+    // Collect the content after the last invalid sector that was synced. An invalid sector after
+    // the synced end is the end of the records. `start` stays 0 if there is no damage.
     let mut content = BytesMut::new();
     let mut start = 0;
     let mut has_ended = false;
@@ -96,7 +99,10 @@ fn visit_sectors(
     Ok(())
 }
 
-/// Searches `content`, which is at the position `start`, for a chain with a record at `synced`.
+/// Searches `content` for a chain of records in which one record begins at `synced`.
+///
+/// `start` is the content position of the first byte of `content`. Returns the place after the
+/// first entry or log start of that chain.
 fn search_content(content: &Bytes, start: u64, synced: u64) -> Option<IntactTail> {
     let mut candidate = 0;
     while candidate < content.len() {
@@ -119,7 +125,7 @@ fn search_content(content: &Bytes, start: u64, synced: u64) -> Option<IntactTail
     None
 }
 
-/// Returns the records that continue the one at `first`, each with its place and its checksum.
+/// Returns the chain of records after the record at `first`, each with its span and its checksum.
 fn records_after(
     content: &Bytes,
     first: usize,
@@ -165,14 +171,13 @@ mod tests {
         let mut positions = Vec::new();
         for (value, index) in values.iter().zip(first..) {
             positions.push(content_position(out.position()));
-            let index = Index::new(index);
-            let term = Term::new(1);
-            let data = value.to_vec().into();
-            chain = record::put_entry(
-                &mut out,
-                chain,
-                &Entry { index, term, kind: EntryKind::Normal, data },
-            );
+            let entry = Entry {
+                index: Index::new(index),
+                term: Term::new(1),
+                kind: EntryKind::Normal,
+                data: value.to_vec().into(),
+            };
+            chain = record::put_entry(&mut out, chain, &entry);
         }
         let sectors = out.finish().1.as_chunks().0.iter();
         (sectors.flat_map(sector::content).copied().collect(), positions)

@@ -12,14 +12,16 @@ use crate::error::Result;
 /// The number of bytes per read.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// Returns the owner in the header of a segment, if that is intact.
+/// Returns the owner in the header of a segment, if the header is intact.
 pub(in crate::storage) fn find_owner(vfs: &dyn Vfs, dir: &Path, sequence: u64) -> Option<Identity> {
     let path = dir.join(segment::file_name(sequence));
     let file = vfs.open(&path, OpenMode::Read).ok()?;
     SegmentHeader::read(&*file, &path).ok().map(|header| header.owner)
 }
 
-/// Reports the first of each run of corrupt sectors in a segment. A torn write leaves none.
+/// Reports the first sector of each run of corrupt sectors in a segment.
+///
+/// A torn write is not reported, because it leaves no corrupt sector.
 pub(in crate::storage) fn verify_sectors(
     vfs: &dyn Vfs,
     dir: &Path,

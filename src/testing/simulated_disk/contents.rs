@@ -31,8 +31,8 @@ pub(super) struct SectorFile {
     synced_len: usize,
     /// The largest offset at which a write since the last sync ended.
     written_end: usize,
-    /// The number and the old content of each overwritten sector, in the order of the writes.
-    images: Vec<(usize, [u8; SECTOR])>,
+    /// The old content of each overwritten sector, in the order of the writes.
+    images: Vec<SectorImage>,
     /// The number of images at the start of `images` that were saved before a sync failed.
     failed_sync_images: usize,
 }
@@ -66,20 +66,21 @@ impl SectorFile {
         let end = offset.saturating_add(data.len());
         for sector in offset / SECTOR..end.div_ceil(SECTOR) {
             let old = self.bytes.get(sector * SECTOR..).unwrap_or_default();
-            let image = old.first_chunk().copied().unwrap_or_else(|| {
+            let content = old.first_chunk().copied().unwrap_or_else(|| {
                 // The file ends here, so the rest of the sector is blank.
                 std::array::from_fn(|at| old.get(at).copied().unwrap_or_default())
             });
-            self.images.push((sector, image));
+            self.images.push(SectorImage { sector, content });
         }
+
         if offset > self.bytes.len() {
             self.bytes.resize(offset, 0);
         }
-        let (over, beyond) = data.split_at((self.bytes.len() - offset).min(data.len()));
-        if let Some(target) = self.bytes.get_mut(offset..offset + over.len()) {
-            target.copy_from_slice(over);
+        let (overwriting, appended) = data.split_at((self.bytes.len() - offset).min(data.len()));
+        if let Some(target) = self.bytes.get_mut(offset..offset + overwriting.len()) {
+            target.copy_from_slice(overwriting);
         }
-        self.bytes.extend_from_slice(beyond);
+        self.bytes.extend_from_slice(appended);
         self.written_end = self.written_end.max(end);
     }
 
@@ -91,14 +92,15 @@ impl SectorFile {
         let written_end = self.written_end.next_multiple_of(SECTOR).min(self.bytes.len());
         self.synced_len = self.synced_len.max(written_end);
         self.written_end = 0;
+
         let rewritten: BTreeSet<_> = match self.failed_sync_images {
             0 => BTreeSet::new(),
             failed_sync_images => {
-                self.images.drain(failed_sync_images..).map(|(sector, _)| sector).collect()
+                self.images.drain(failed_sync_images..).map(|image| image.sector).collect()
             }
         };
         self.images.truncate(self.failed_sync_images);
-        self.images.retain(|(sector, _)| !rewritten.contains(sector));
+        self.images.retain(|image| !rewritten.contains(&image.sector));
         self.images.shrink_to(IMAGE_CAPACITY_AFTER_SYNC);
         self.failed_sync_images = self.images.len();
     }
@@ -123,12 +125,14 @@ impl SectorFile {
             1 => new,
             _ => (old + rng.position(new - old + 1)).next_multiple_of(SECTOR).min(new),
         };
+
         self.bytes.resize(kept.next_multiple_of(SECTOR), 0);
-        self.images.sort_by_key(|(sector, _)| *sector);
-        for images in self.images.chunk_by(|a, b| a.0 == b.0) {
+        self.images.sort_by_key(|image| image.sector);
+        for images in self.images.chunk_by(|a, b| a.sector == b.sector) {
+            // The last choice keeps the current content of the sector.
             let drawn = rng.position(images.len() + 1);
             if let Some(image) = images.get(drawn) {
-                restore_sector(image, &mut self.bytes);
+                image.restore(&mut self.bytes);
             }
         }
         self.bytes.truncate(kept);
@@ -139,7 +143,7 @@ impl SectorFile {
     pub(super) fn lose_all(&mut self) {
         self.bytes.resize(self.synced_len.next_multiple_of(SECTOR), 0);
         for image in self.images.iter().rev() {
-            restore_sector(image, &mut self.bytes);
+            image.restore(&mut self.bytes);
         }
         self.bytes.truncate(self.synced_len);
         self.mark_durable(self.synced_len);
@@ -154,7 +158,7 @@ impl SectorFile {
 
     /// Flips a random durable bit, and returns its byte offset, or `None` without durable data.
     pub(super) fn corrupt(&mut self, rng: &mut SimRng) -> Option<usize> {
-        let dirty: BTreeSet<_> = self.images.iter().map(|(sector, _)| *sector).collect();
+        let dirty: BTreeSet<_> = self.images.iter().map(|image| image.sector).collect();
         let sectors = 0..self.synced_len.div_ceil(SECTOR);
         let sectors: Vec<_> = sectors.filter(|sector| !dirty.contains(sector)).collect();
         let start = rng.pick(&sectors)? * SECTOR;
@@ -178,9 +182,19 @@ impl SectorFile {
     }
 }
 
-/// Copies an image into a sector, unless the sector is after the end of `bytes`.
-fn restore_sector((sector, image): &(usize, [u8; SECTOR]), bytes: &mut [u8]) {
-    if let Some(target) = bytes.get_mut(sector * SECTOR..(sector + 1) * SECTOR) {
-        target.copy_from_slice(image);
+/// The content that a sector had before a write.
+#[derive(Clone, Debug)]
+struct SectorImage {
+    /// The number of the sector in its file.
+    sector: usize,
+    content: [u8; SECTOR],
+}
+
+impl SectorImage {
+    /// Copies the image into its sector, unless the sector is after the end of `bytes`.
+    fn restore(&self, bytes: &mut [u8]) {
+        if let Some(target) = bytes.get_mut(self.sector * SECTOR..(self.sector + 1) * SECTOR) {
+            target.copy_from_slice(&self.content);
+        }
     }
 }

@@ -56,7 +56,7 @@ pub(super) struct PlannedFaults {
     /// The number of operations since the plan was set.
     operations: u64,
     /// Whether the plan has cut the power.
-    off: bool,
+    is_off: bool,
     /// The number of syncs that succeed before one fails; `None` if none is to fail.
     pub(super) syncs_until_failure: Option<u64>,
     /// The number of reads that succeed before one fails; `None` if none is to fail.
@@ -69,7 +69,7 @@ impl PlannedFaults {
     pub(super) fn plan(&mut self, plan: Plan) {
         self.plan = plan;
         self.operations = 0;
-        self.off = false;
+        self.is_off = false;
     }
 
     /// Removes all planned faults and the capacity limit.
@@ -79,7 +79,7 @@ impl PlannedFaults {
 
     /// Restores the power, and removes the plan if the plan had cut the power.
     pub(super) fn power_on(&mut self) {
-        if self.off {
+        if self.is_off {
             self.plan(Plan::Nothing);
         }
     }
@@ -88,13 +88,13 @@ impl PlannedFaults {
     pub(super) fn next_effect(&mut self) -> FaultEffect {
         let number = self.operations;
         self.operations += 1;
-        if self.off {
+        if self.is_off {
             return FaultEffect::Off;
         }
         match self.plan {
             Plan::FailAt(at) if number == at => FaultEffect::Fails,
             Plan::StopAt(at) if number >= at => {
-                self.off = true;
+                self.is_off = true;
                 FaultEffect::Stops
             }
             _ => FaultEffect::Passes,

@@ -46,7 +46,8 @@ impl VfsFile for OpenFile {
         self.with_disk(|state| {
             let span = offset..offset.saturating_add(buf.len() as u64);
             let is_bad = state.file(self.slot)?.bad_byte.is_some_and(|at| span.contains(&at));
-            if count_down(&mut state.faults.reads_until_failure) || is_bad {
+            let is_planned = count_down(&mut state.faults.reads_until_failure);
+            if is_planned || is_bad {
                 FaultEffect::Fails.result()?;
             }
             let bytes = state.files.get(self.slot).map_or(&[][..], |file| file.contents.bytes());
@@ -98,10 +99,14 @@ impl VfsFile for OpenFile {
     fn sync(&self) -> io::Result<()> {
         self.with_disk(|state| {
             let text = |state: &MemoryDiskState| format!("sync {}", self.name(state));
-            state.run_operation(text, |state, effect| {
-                let is_planned = effect == FaultEffect::Passes
-                    && count_down(&mut state.faults.syncs_until_failure);
-                let effect = if is_planned { FaultEffect::Fails } else { effect };
+            state.run_operation(text, |state, mut effect| {
+                // Only a sync that would otherwise succeed counts toward `fail_sync`.
+                if effect == FaultEffect::Passes {
+                    let is_planned = count_down(&mut state.faults.syncs_until_failure);
+                    if is_planned {
+                        effect = FaultEffect::Fails;
+                    }
+                }
                 let contents = &mut state.file(self.slot)?.contents;
                 match effect {
                     FaultEffect::Passes => contents.sync(),

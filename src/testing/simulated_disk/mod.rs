@@ -110,7 +110,8 @@ struct MemoryDiskState {
     log: Option<Vec<String>>,
     /// Increases whenever all open files and locks become invalid.
     generation: u64,
-    /// Whether each of the next calls of `try_read_at` succeeds, from the lowest bit on.
+    /// One bit for each of the next calls of `try_read_at`, the lowest first. A set bit means that
+    /// the call succeeds. The pattern repeats after 64 calls.
     cached_reads: u64,
 }
 
@@ -193,7 +194,8 @@ impl MemoryDisk {
     pub fn fail_byte(&self, path: &Path, offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
         let slot = state.names.find(path)?;
-        state.file(slot).map(|file| file.bad_byte = Some(offset))
+        state.file(slot)?.bad_byte = Some(offset);
+        Ok(())
     }
 
     /// Sets which reads find their bytes in the page cache: one bit for each read, repeated.
@@ -326,7 +328,10 @@ impl MemoryDisk {
         let mut state = self.state.lock();
         let dir = path.parent().unwrap_or(path);
         state.names.create_dir(dir);
-        let slot = state.names.find(path).unwrap_or_else(|_| state.create(path));
+        let slot = match state.names.find(path) {
+            Ok(slot) => slot,
+            Err(_) => state.create(path),
+        };
         state.names.sync(dir);
         if let Ok(file) = state.file(slot) {
             file.contents.edit(|content| *content = bytes.to_vec());
@@ -470,9 +475,12 @@ impl Vfs for MemoryDisk {
             state.names.find(path)?
         };
         state.file(slot)?.handles += 1;
-        let disk = self.clone();
-        let generation = state.generation;
-        Ok(Box::new(OpenFile { disk, slot, generation, is_writable: mode != OpenMode::Read }))
+        Ok(Box::new(OpenFile {
+            disk: self.clone(),
+            slot,
+            generation: state.generation,
+            is_writable: mode != OpenMode::Read,
+        }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -518,13 +526,15 @@ impl Vfs for MemoryDisk {
         if !state.names.has_dir(dir) {
             return Err(names::not_found(dir));
         }
-        if !state.locks.insert(path.to_path_buf()) {
+        let is_acquired = state.locks.insert(path.to_path_buf());
+        if !is_acquired {
             return Err(ErrorKind::WouldBlock.into());
         }
-        let disk = self.clone();
-        let path = path.to_path_buf();
-        let generation = state.generation;
-        Ok(Box::new(FileLock { disk, path, generation }))
+        Ok(Box::new(FileLock {
+            disk: self.clone(),
+            path: path.to_path_buf(),
+            generation: state.generation,
+        }))
     }
 }
 

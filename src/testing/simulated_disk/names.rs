@@ -95,12 +95,11 @@ impl Namespace {
 
     /// Returns an error if the path, or one of its ancestors, is a file.
     pub(super) fn check_no_file(&self, dir: &Path) -> io::Result<()> {
-        let file = dir.ancestors().find(|path| self.current.contains_key(*path));
-        let not_a_directory = |path: &Path| {
-            let text = format!("{} is a file", path.display());
-            io::Error::new(ErrorKind::NotADirectory, text)
-        };
-        file.map_or(Ok(()), |path| Err(not_a_directory(path)))
+        if let Some(file) = dir.ancestors().find(|path| self.current.contains_key(*path)) {
+            let text = format!("{} is a file", file.display());
+            return Err(io::Error::new(ErrorKind::NotADirectory, text));
+        }
+        Ok(())
     }
 
     /// Returns an error if no new file can be created at this path.

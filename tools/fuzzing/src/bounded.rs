@@ -80,7 +80,9 @@ fn mutate(bytes: &mut Vec<u8>, others: &[(String, Vec<u8>)], rng: &mut SimRng) {
     let to = at.max(until);
     match rng.below(9) {
         0 => bytes.truncate(at),
-        1 => drop(bytes.drain(from..to.min(from + 64))),
+        1 => {
+            bytes.drain(from..to.min(from + 64));
+        }
         2 => {
             let again = bytes[from..to.min(from + 64)].to_vec();
             bytes.splice(at..at, again);
@@ -94,11 +96,15 @@ fn mutate(bytes: &mut Vec<u8>, others: &[(String, Vec<u8>)], rng: &mut SimRng) {
         4 | 5 => {
             let edge = rng.pick(&BOUNDARY_VALUES).copied().unwrap_or_default().to_le_bytes();
             let width = 1 << rng.below(4);
-            bytes.iter_mut().skip(at).zip(edge).take(width).for_each(|(byte, edge)| *byte = edge);
+            for (byte, edge) in bytes.iter_mut().skip(at).zip(edge).take(width) {
+                *byte = edge;
+            }
         }
         6 => {
             let by = u8::try_from(rng.below(16)).unwrap().wrapping_sub(8);
-            bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte = byte.wrapping_add(by));
+            if let Some(byte) = bytes.get_mut(at) {
+                *byte = byte.wrapping_add(by);
+            }
         }
         7 => {
             let any = rng.number().to_le_bytes();
@@ -106,7 +112,9 @@ fn mutate(bytes: &mut Vec<u8>, others: &[(String, Vec<u8>)], rng: &mut SimRng) {
         }
         _ => {
             let bit = 1 << rng.below(8);
-            bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= bit);
+            if let Some(byte) = bytes.get_mut(at) {
+                *byte ^= bit;
+            }
         }
     }
 }

@@ -261,7 +261,9 @@ pub(super) fn restriction(input: &mut CaseReader<'_>, step: u8, command: &Comman
     if step & WITH_LEASE_KEYS != 0 {
         let keys = restriction.lease_keys.insert(RangeSet::default());
         let mut draw = StepDecoder { input, window: REVISION_WINDOW };
-        (0..draw.input.below(4)).for_each(|_| keys.insert(&draw.range()));
+        for _ in 0..draw.input.below(4) {
+            keys.insert(&draw.range());
+        }
     }
     restriction
 }
@@ -313,8 +315,8 @@ pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
             let tag = u32::from(draw.input.byte() % 2);
             let time_limit = span(draw.input);
             let [max_attempts, first_backoff, max_backoff] = [(); 3].map(|()| draw.input.number());
-            let [first_backoff, max_backoff] =
-                [first_backoff, max_backoff].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+            let [first_backoff, max_backoff] = [first_backoff, max_backoff]
+                .map(|backoff| u32::try_from(backoff).unwrap_or(u32::MAX));
             let max_attempts = u16::try_from(max_attempts).unwrap_or(u16::MAX);
             let policy = RetryPolicy { max_attempts, first_backoff, max_backoff };
             Command::Claim(ClaimCommand { queue, lease, tag, time_limit, policy })

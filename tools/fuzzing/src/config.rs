@@ -131,7 +131,13 @@ fn check_limits(config: &Config) {
     assert!(config.max_request_bytes.max(append) <= config.max_received_bytes);
     assert_ne!(config.wal_dir, config.data_dir);
     assert!((1..=32).contains(&config.voters) && config.seeds.len() <= 32);
-    assert!(config.seeds.iter().chain(&config.address).all(|it| (1..=1_024).contains(&it.len())));
+    assert!(
+        config
+            .seeds
+            .iter()
+            .chain(&config.address)
+            .all(|address| (1..=1_024).contains(&address.len()))
+    );
 }
 
 /// Checks that a node can open with the configuration, and can open again.

@@ -9,12 +9,16 @@ pub(super) fn damage(input: &mut CaseReader<'_>, bytes: &mut Vec<u8>) {
     match kind {
         0 => {
             let bit = 1 << input.below(8);
-            bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= bit);
+            if let Some(byte) = bytes.get_mut(at) {
+                *byte ^= bit;
+            }
         }
         1 => {
             let len = usize::from(input.short()) % 2048;
             let with = input.byte();
-            bytes.iter_mut().skip(at).take(len).for_each(|byte| *byte = with);
+            for byte in bytes.iter_mut().skip(at).take(len) {
+                *byte = with;
+            }
         }
         2 => bytes.truncate(at),
         3 => bytes.extend_from_slice(input.bytes()),
@@ -22,11 +26,15 @@ pub(super) fn damage(input: &mut CaseReader<'_>, bytes: &mut Vec<u8>) {
             let from = usize::from(input.short()).checked_rem(bytes.len()).unwrap_or(0);
             let len = usize::from(input.byte()) * 8;
             let moved: Vec<u8> = bytes.iter().skip(from).take(len).copied().collect();
-            bytes.iter_mut().skip(at).zip(moved).for_each(|(byte, moved)| *byte = moved);
+            for (byte, moved) in bytes.iter_mut().skip(at).zip(moved) {
+                *byte = moved;
+            }
         }
         5 => {
             let written = input.bytes();
-            bytes.iter_mut().skip(at).zip(written).for_each(|(byte, written)| *byte = *written);
+            for (byte, written) in bytes.iter_mut().skip(at).zip(written) {
+                *byte = *written;
+            }
         }
         _ => add(input, bytes, at),
     }

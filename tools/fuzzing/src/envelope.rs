@@ -89,22 +89,23 @@ fn check_follower(kind: u8, sender: u8, body: &[u8]) {
             return;
         }
         let status = members.inspect(0, Core::status).unwrap();
-        assert_eq!(status.role, RaftRole::Follower, "one envelope changed the role");
+        let role = members.inspect(0, Core::role).unwrap();
+        assert_eq!(role, RaftRole::Follower, "one envelope changed the role");
         let allowed_terms = term..=Term::new(term.get() + MAX_TERM_INCREASE);
         assert!(
-            allowed_terms.contains(&status.term),
+            allowed_terms.contains(&status.raft.term),
             "the term changed from {term} to {}",
-            status.term
+            status.raft.term
         );
-        assert!(status.commit <= status.last_index, "{status:?}");
-        term = status.term;
+        assert!(status.raft.commit <= status.raft.last_index, "{status:?}");
+        term = status.raft.term;
     }
     for _ in 0..ELECTION_TICKS {
         members.tick(0);
         members.sync(0);
     }
     let status = members.inspect(0, Core::status).unwrap();
-    assert!(status.term >= term);
+    assert!(status.raft.term >= term);
 }
 
 #[cfg(test)]
@@ -140,7 +141,11 @@ mod tests {
             if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
                 std::fs::write(&path, &envelope).unwrap();
             }
-            assert!(std::fs::read(&path).is_ok_and(|it| it == envelope), "{}", path.display());
+            assert!(
+                std::fs::read(&path).is_ok_and(|stored| stored == envelope),
+                "{}",
+                path.display()
+            );
         }
     }
 }

@@ -30,7 +30,10 @@ pub fn etcd_database(case: &[u8]) {
         Err(error) => return assert_eq!(error.kind(), ErrorKind::InvalidData, "{error}"),
     };
     let versions: Vec<_> = reader.versions().unwrap().map(Result::unwrap).collect();
-    assert!(versions.iter().map(|it| it.key.len() + it.value.len()).sum::<usize>() <= case.len());
+    assert!(
+        versions.iter().map(|version| version.key.len() + version.value.len()).sum::<usize>()
+            <= case.len()
+    );
 
     let content = DatabaseContent { head: &reader.head, members: Vec::new(), alarms: Vec::new() };
     let source = versions.iter().cloned().map(Ok);

@@ -21,13 +21,18 @@ pub(super) fn inspect_all(original: &MemoryDisk) {
     for path in disk::list(original, "data/snap").into_iter().chain(["data".into()]) {
         let options = InspectOptions::new().vfs(Arc::new(copy.clone())).salvage(true);
         let Ok(inspector) = options.uncommitted(true).open(path) else { continue };
-        drop((inspector.verify(drop), inspector.status()));
-        drop(inspector.log(.., |_| ControlFlow::Continue(())));
+        // The files are damaged, so any result is acceptable.
+        let _ = inspector.verify(drop);
+        let _ = inspector.status();
+        let _ = inspector.log(.., |_| ControlFlow::Continue(()));
         let Ok(state) = inspector.state() else { continue };
         for key in state.keys(.., None).unwrap().take(4) {
-            drop((state.get(&key.key, None), state.history(&key.key).count()));
+            let _ = state.get(&key.key, None);
+            let _ = state.history(&key.key).count();
         }
-        drop((state.locks(), state.usage(.., 1), state.write_backup(std::io::sink())));
+        let _ = state.locks();
+        let _ = state.usage(.., 1);
+        let _ = state.write_backup(std::io::sink());
         assert_eq!(state.diff(&state, .., None).unwrap().count(), 0);
     }
     assert_eq!(copy.take_log(), Vec::<String>::new(), "an inspection has changed a file");

@@ -208,7 +208,9 @@ fn check_changed_sections(input: &mut CaseReader<'_>) {
                 let offset = usize::from(input.short()) % bytes.len().max(1);
                 add(input, bytes, offset);
             }
-            1 => drop(sections.remove(at)),
+            1 => {
+                sections.remove(at);
+            }
             2 => {
                 let again = sections[at].clone();
                 sections.insert(at, again);

@@ -290,7 +290,8 @@ impl Bench {
                 extra_fields.set("removal_pause_us", pause.as_secs_f64() * 1e6);
                 Ok(extra_fields)
             });
-            rate.map(drop)
+            rate?;
+            Ok(())
         })
     }
 
@@ -485,7 +486,9 @@ impl Bench {
             let stalls = PeriodUnion::new(stalls);
             let calls = PeriodUnion::new(calls);
             let mut without_disk = LatencyHistogram::new();
-            results.periods.iter().for_each(|span| without_disk.add(calls.uncovered(*span)));
+            for span in &results.periods {
+                without_disk.add(calls.uncovered(*span));
+            }
             let own = results
                 .periods
                 .iter()

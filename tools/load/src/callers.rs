@@ -151,10 +151,12 @@ impl Callers {
             let done = Sender::clone(&done);
             // Ignore send errors, which occur only if the benchmark has already failed.
             if self.are_threads() {
-                thread::spawn(move || drop(done.send(loop_blocking(caller, &window, &*workload))));
+                thread::spawn(move || {
+                    let _ = done.send(loop_blocking(caller, &window, &*workload));
+                });
             } else {
                 self.spawn(async move {
-                    drop(done.send(loop_awaiting(caller, &window, &*workload).await));
+                    let _ = done.send(loop_awaiting(caller, &window, &*workload).await);
                 });
             }
         }
@@ -306,7 +308,9 @@ fn loop_blocking<W: LoadWorkload>(
             return results;
         };
         let result = call.block();
-        results.record(window, begun, || result.map(|it| workload.is_correct(&mut caller, &it)));
+        results.record(window, begun, || {
+            result.map(|response| workload.is_correct(&mut caller, &response))
+        });
     }
 }
 
@@ -326,7 +330,9 @@ async fn loop_awaiting<W: LoadWorkload>(
             break;
         };
         let result = call.await;
-        results.record(window, begun, || result.map(|it| workload.is_correct(&mut caller, &it)));
+        results.record(window, begun, || {
+            result.map(|response| workload.is_correct(&mut caller, &response))
+        });
         if turn % OPERATIONS_PER_YIELD == 0 {
             yield_now().await;
         }

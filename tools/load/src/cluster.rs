@@ -197,7 +197,9 @@ impl LoadCluster {
 
     /// Lets a member listen at a second address, if the network is local.
     pub(crate) fn add_address(&self, old: &str, new: &str) {
-        self.local.iter().for_each(|network| network.add_address(old, new));
+        if let Some(network) = &self.local {
+            network.add_address(old, new);
+        }
     }
 
     /// Drops a member without closing it, and returns the time just before.
@@ -218,8 +220,11 @@ impl LoadCluster {
         let member = self.members.get(index).ok_or("unknown member")?;
         let node = self.network.open(member)?;
         self.nodes.insert(index, node);
-        self.local.iter().for_each(LocalNetwork::heal_all);
-        self.leader().map(drop)
+        if let Some(network) = &self.local {
+            network.heal_all();
+        }
+        self.leader()?;
+        Ok(())
     }
 
     pub(crate) fn node(&self, index: usize) -> BoxResult<&Node> {
@@ -274,7 +279,9 @@ impl LoadCluster {
                     return Ok(index);
                 }
                 let own = self.node(0)?.id();
-                self.processes.iter().try_for_each(|process| process.request_transfer(own))?;
+                for process in &self.processes {
+                    process.request_transfer(own)?;
+                }
             }
             if begun.elapsed() > ELECTION_TIMEOUT {
                 return Err(format!("no leader within {ELECTION_TIMEOUT:?}").into());

@@ -95,7 +95,7 @@ impl Bench {
 
     pub(crate) fn idle_jobs(&self) -> BoxResult<()> {
         let store = self.store()?;
-        let names = (0..self.options.schedules).map(|it| it.to_string());
+        let names = (0..self.options.schedules).map(|number| number.to_string());
         let daily = |name| Schedule::every(name, DAY, store.queue(QUEUE).enqueue(""));
         self.run_all(names.clone().map(|name| store.schedules().declare(daily(name))))?;
         self.with_other_jobs(|| {
@@ -112,7 +112,8 @@ impl Bench {
             }
             Ok(())
         })?;
-        self.run_all(names.map(|name| store.schedules().delete(name))).map(drop)
+        self.run_all(names.map(|name| store.schedules().delete(name)))?;
+        Ok(())
     }
 
     fn measure_idle_log(&self) -> BoxResult<()> {
@@ -183,7 +184,10 @@ impl Bench {
                 responses.push(results.recv()??);
             }
             let sender = sender.clone();
-            self.callers.spawn(async move { drop(sender.send(call.await)) });
+            self.callers.spawn(async move {
+                // Sending fails only if the benchmark has already failed.
+                let _ = sender.send(call.await);
+            });
         }
         drop(sender);
         responses.extend(results.iter().collect::<quorate::Result<Vec<T>>>()?);

@@ -217,7 +217,7 @@ impl Bench {
                 };
                 let result: quorate::Result<()> = result.await;
                 // Ignore send errors, which occur only if another task has already failed.
-                drop(done.send(result));
+                let _ = done.send(result);
             });
         }
         drop(done);
@@ -239,7 +239,10 @@ impl Bench {
             let (done, opened) = std::sync::mpsc::channel();
             for session in opening {
                 let done = done.clone();
-                self.callers.spawn(async move { drop(done.send(session.await)) });
+                self.callers.spawn(async move {
+                    // Sending fails only if the benchmark has already failed.
+                    let _ = done.send(session.await);
+                });
             }
             drop(done);
             let sessions: Vec<Session> = opened.iter().collect::<quorate::Result<_>>()?;

@@ -18,9 +18,15 @@ const TTL: Duration = Duration::from_secs(60);
 
 /// The workload, with a session and a lock for each caller.
 struct LockWorkload {
-    locks: Vec<(Arc<Session>, Lock)>,
+    locks: Vec<CallerLock>,
     /// The greatest fencing token so far, if all callers use the same lock.
     greatest_token: Option<AtomicU64>,
+}
+
+/// The lock that one caller acquires, and the session that holds the lock.
+struct CallerLock {
+    session: Arc<Session>,
+    lock: Lock,
 }
 
 /// A call that acquires a lock, releases it and returns its fencing token.
@@ -63,7 +69,7 @@ impl LoadWorkload for LockWorkload {
     type LoadCall = AcquireAndRelease;
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<AcquireAndRelease> {
-        let (session, lock) = self.locks.get(usize::try_from(caller.number).ok()?)?;
+        let CallerLock { session, lock } = self.locks.get(usize::try_from(caller.number).ok()?)?;
         Some(AcquireAndRelease { session: Arc::clone(session), lock: lock.clone(), future: None })
     }
 
@@ -78,17 +84,19 @@ impl LoadWorkload for LockWorkload {
 
 impl Bench {
     pub(crate) fn mutexes(&self) -> BoxResult<()> {
-        for (name, concurrency, is_contended) in
-            [("mutex-uncontended", 1, false), ("mutex-uncontended", 16, false)]
-                .into_iter()
-                .chain([("mutex-contended", 16, true)])
-        {
+        let variants = [
+            ("mutex-uncontended", 1, false),
+            ("mutex-uncontended", 16, false),
+            ("mutex-contended", 16, true),
+        ];
+        for (name, concurrency, is_contended) in variants {
             let stores = self.cluster.stores()?;
             let mut locks = Vec::new();
             for (at, store) in stores.iter().cycle().take(concurrency).enumerate() {
                 let name =
                     if is_contended { "mutex/one".to_owned() } else { format!("mutex/{at}") };
-                locks.push((Arc::new(store.session(TTL).wait()?), store.lock(name)));
+                let session = Arc::new(store.session(TTL).wait()?);
+                locks.push(CallerLock { session, lock: store.lock(name) });
             }
             let greatest_token = is_contended.then(AtomicU64::default);
             let workload = Arc::new(LockWorkload { locks, greatest_token });

@@ -101,16 +101,19 @@ fn status_kib(process: &str, name: &str) -> f64 {
 pub(crate) fn file_system(dir: &Path) -> String {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let mounts = read("/proc/self/mounts");
-    let mut found = (0, "unknown");
+    let mut longest_match = 0;
+    let mut found = "unknown";
     for line in mounts.lines() {
         let mut fields = line.split_whitespace().skip(1);
-        let (Some(at), Some(kind)) = (fields.next(), fields.next()) else { continue };
+        let Some(at) = fields.next() else { continue };
+        let Some(kind) = fields.next() else { continue };
         // If two file systems are mounted at the same path, the later one hides the other.
-        if dir.starts_with(at) && at.len() >= found.0 {
-            found = (at.len(), kind);
+        if dir.starts_with(at) && at.len() >= longest_match {
+            longest_match = at.len();
+            found = kind;
         }
     }
-    found.1.to_owned()
+    found.to_owned()
 }
 
 /// Returns the disk usage in MiB of all files below `dir` for which `counts` returns true.

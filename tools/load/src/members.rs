@@ -120,7 +120,9 @@ impl Bench {
         self.fill_once()?;
         for concurrency in self.options.concurrency(&[CHANGE_CALLERS]) {
             for _ in 0..self.options.repeat {
-                changes.iter().try_for_each(|change| self.measure_change(change, concurrency))?;
+                for change in changes {
+                    self.measure_change(change, concurrency)?;
+                }
             }
         }
         Ok(())
@@ -133,12 +135,13 @@ impl Bench {
         let mut extra_fields = ResultRecord::new();
         let (subject, store) = self.choose_members(measured)?;
         let meter = Meter::start(&self.cluster);
-        let (during, elapsed) = self.put_during(store, concurrency, self.options.span, |it| {
-            let begun = Instant::now();
-            (measured.change)(it, subject)?;
-            extra_fields.seconds("change_s", begun.elapsed());
-            Ok(())
-        })?;
+        let (during, elapsed) =
+            self.put_during(store, concurrency, self.options.span, |cluster| {
+                let begun = Instant::now();
+                (measured.change)(cluster, subject)?;
+                extra_fields.seconds("change_s", begun.elapsed());
+                Ok(())
+            })?;
         (measured.afterwards)(&mut self.cluster, subject)?;
         let (_, store) = self.choose_members(measured)?;
         let (without, elapsed_without) =
@@ -201,7 +204,10 @@ impl Bench {
 /// Adds `count` members that join concurrently, and waits until they are voters.
 fn add_voters(cluster: &mut LoadCluster, count: usize) -> BoxResult<()> {
     let added: BoxResult<Vec<_>> = (0..count).map(|_| cluster.add_member(None)).collect();
-    added?.iter().try_for_each(|index| wait_for_voter(cluster, *index))
+    for index in added? {
+        wait_for_voter(cluster, index)?;
+    }
+    Ok(())
 }
 
 fn remove_followers(cluster: &mut LoadCluster, count: usize) -> BoxResult<()> {

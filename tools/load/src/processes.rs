@@ -49,8 +49,8 @@ impl MemberProcess {
 impl Drop for MemberProcess {
     fn drop(&mut self) {
         // Both calls fail only if the process has ended already.
-        drop(self.0.kill());
-        drop(self.0.wait());
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
     for line in lines {
         // The transfer fails on a follower. Ignore the error: the parent process repeats the
         // request until its own member is the leader.
-        drop(node.transfer_leader(line?.parse::<NodeId>()?).wait());
+        let _ = node.transfer_leader(line?.parse::<NodeId>()?).wait();
     }
     Ok(())
 }

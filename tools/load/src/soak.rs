@@ -24,7 +24,9 @@ impl Bench {
         while begun.elapsed() < self.options.span {
             let mut callers = self.create_callers(concurrency)?;
             // Otherwise, each interval would write the same keys.
-            callers.iter_mut().for_each(|caller| caller.random = seeds.fork());
+            for caller in &mut callers {
+                caller.random = seeds.fork();
+            }
             let window = Window::new(Instant::now(), self.options.interval);
             self.measure_in(window, "soak", callers, &puts, |_| {
                 let mut record = self.cluster.disk();

@@ -27,22 +27,30 @@ const TIMER_TOLERANCE: Duration = Duration::from_micros(200);
 
 /// The union of periods, which may overlap.
 pub(crate) struct PeriodUnion {
-    /// The merged periods in order, each paired with the total length of all earlier periods.
-    parts: Vec<(Period, Duration)>,
+    /// The merged periods in order.
+    parts: Vec<MergedPeriod>,
+}
+
+/// A part of a [`PeriodUnion`], which overlaps no other part.
+struct MergedPeriod {
+    begin: Instant,
+    end: Instant,
+    /// The total length of all earlier parts.
+    covered_before: Duration,
 }
 
 impl PeriodUnion {
     pub(crate) fn new(mut spans: Vec<Period>) -> Self {
         spans.sort_unstable();
-        let mut parts: Vec<(Period, Duration)> = Vec::new();
+        let mut parts: Vec<MergedPeriod> = Vec::new();
         for (begin, end) in spans {
             match parts.last_mut() {
-                Some(((_, last), _)) if begin <= *last => *last = end.max(*last),
-                Some(((first, last), before)) => {
-                    let before = *before + (*last - *first);
-                    parts.push(((begin, end), before));
+                Some(last) if begin <= last.end => last.end = end.max(last.end),
+                Some(last) => {
+                    let covered_before = last.covered_before + (last.end - last.begin);
+                    parts.push(MergedPeriod { begin, end, covered_before });
                 }
-                None => parts.push(((begin, end), Duration::ZERO)),
+                None => parts.push(MergedPeriod { begin, end, covered_before: Duration::ZERO }),
             }
         }
         Self { parts }
@@ -57,13 +65,13 @@ impl PeriodUnion {
 
     /// Returns the total length.
     pub(crate) fn total(&self) -> Duration {
-        self.parts.last().map_or(Duration::ZERO, |((_, end), _)| self.covered_before(*end))
+        self.parts.last().map_or(Duration::ZERO, |last| self.covered_before(last.end))
     }
 
     fn covered_before(&self, at: Instant) -> Duration {
-        let started_parts = self.parts.partition_point(|((begin, _), _)| *begin <= at);
+        let started_parts = self.parts.partition_point(|part| part.begin <= at);
         let part = started_parts.checked_sub(1).and_then(|last| self.parts.get(last));
-        part.map_or(Duration::ZERO, |((begin, end), before)| *before + (at.min(*end) - *begin))
+        part.map_or(Duration::ZERO, |part| part.covered_before + (at.min(part.end) - part.begin))
     }
 }
 
@@ -92,7 +100,7 @@ impl StallDetector {
     /// Ends the threads, and returns the periods in which a processor was taken away.
     pub(crate) fn end(self) -> Vec<Period> {
         self.stop.store(true, Ordering::Relaxed);
-        self.threads.into_iter().flat_map(|it| it.join().unwrap_or_default()).collect()
+        self.threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
     }
 }
 

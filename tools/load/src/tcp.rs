@@ -27,7 +27,9 @@ impl TlsNetwork {
 
 impl MemberNetwork for TlsNetwork {
     fn addresses(&self, names: &[String]) -> BoxResult<Vec<String>> {
-        names.iter().for_each(|name| self.0.issue(name, 2090));
+        for name in names {
+            self.0.issue(name, 2090);
+        }
         // Keep all listeners open at the same time, so that each gets a different port.
         let ports: io::Result<Vec<_>> =
             names.iter().map(|_| TcpListener::bind("127.0.0.1:0")).collect();

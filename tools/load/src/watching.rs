@@ -64,11 +64,19 @@ enum EventSource {
     Many(WatchSet),
 }
 
+/// The time at which the response or the event of a revision arrived. Sorts by the revision.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RevisionTime {
+    revision: u64,
+    /// The nanoseconds since the epoch of the measurement.
+    at: u64,
+}
+
 /// The events that one task has received.
 struct ReceivedEvents {
     latencies: LatencyHistogram,
     /// The revisions and times of the events, without the warm-up. Empty in `watch-same`.
-    times: Vec<(u64, u64)>,
+    times: Vec<RevisionTime>,
     /// The last revision of each watcher.
     last: Vec<u64>,
     error: Option<String>,
@@ -78,7 +86,7 @@ struct ReceivedEvents {
 struct WriterResults {
     latencies: LatencyHistogram,
     /// The revisions and times of the responses, without the warm-up.
-    times: Vec<(u64, u64)>,
+    times: Vec<RevisionTime>,
     /// The number of puts, including the warm-up.
     puts: u64,
     error: Option<String>,
@@ -183,7 +191,7 @@ impl ReceivedEvents {
             if begun >= state.from {
                 self.latencies.add(Duration::from_nanos(now.saturating_sub(begun)));
                 if !state.plan.is_same_key {
-                    self.times.push((revision, now));
+                    self.times.push(RevisionTime { revision, at: now });
                 }
             }
         }
@@ -217,7 +225,8 @@ impl TimedWriter {
                 self.written.puts += 1;
                 if begun >= self.state.from {
                     self.written.latencies.add(Duration::from_nanos(now.saturating_sub(begun)));
-                    self.written.times.push((response.header.revision.get(), now));
+                    let revision = response.header.revision.get();
+                    self.written.times.push(RevisionTime { revision, at: now });
                 }
             }
             Err(error) => self.written.error = Some(error.to_string()),
@@ -269,13 +278,14 @@ fn start_consumers(
             thread::spawn(move || {
                 let mut seen = ReceivedEvents::new();
                 while seen.record_result(&state, source.wait()) {}
-                drop(done.send(seen));
+                // Sending fails only if the benchmark has already failed.
+                let _ = done.send(seen);
             });
         } else {
             callers.spawn(async move {
                 let mut seen = ReceivedEvents::new();
                 while seen.record_result(&state, source.next().await) {}
-                drop(done.send(seen));
+                let _ = done.send(seen);
             });
         }
     }
@@ -291,12 +301,19 @@ fn start_writers(
     let (done, written) = channel();
     for writer in writers {
         let done = done.clone();
+        // Sending fails only if the benchmark has already failed.
         if let Some(rate) = writer.state.plan.rate {
-            thread::spawn(move || drop(done.send(writer.run_at_rate(rate))));
+            thread::spawn(move || {
+                let _ = done.send(writer.run_at_rate(rate));
+            });
         } else if threads {
-            thread::spawn(move || drop(done.send(writer.run_blocking())));
+            thread::spawn(move || {
+                let _ = done.send(writer.run_blocking());
+            });
         } else {
-            callers.spawn(async move { drop(done.send(writer.run().await)) });
+            callers.spawn(async move {
+                let _ = done.send(writer.run().await);
+            });
         }
     }
     written
@@ -307,19 +324,20 @@ fn start_writers(
 /// The latency is 0 if the event arrived before the response. The second result is the number of
 /// such events.
 fn latencies_after_response(
-    mut acked: Vec<(u64, u64)>,
-    mut received: Vec<(u64, u64)>,
+    mut acked: Vec<RevisionTime>,
+    mut received: Vec<RevisionTime>,
 ) -> (LatencyHistogram, u64) {
     acked.sort_unstable();
     received.sort_unstable();
     let mut latencies = LatencyHistogram::new();
     let mut before = 0;
     let mut acked = acked.into_iter().peekable();
-    for (revision, at) in received {
-        while acked.next_if(|(other, _)| *other < revision).is_some() {}
-        if let Some((_, acked)) = acked.next_if(|(other, _)| *other == revision) {
-            before += u64::from(at < acked);
-            latencies.add(Duration::from_nanos(at.saturating_sub(acked)));
+    for RevisionTime { revision, at } in received {
+        // Skip the responses to earlier revisions.
+        while acked.next_if(|response| response.revision < revision).is_some() {}
+        if let Some(response) = acked.next_if(|response| response.revision == revision) {
+            before += u64::from(at < response.at);
+            latencies.add(Duration::from_nanos(at.saturating_sub(response.at)));
         }
     }
     (latencies, before)
@@ -444,6 +462,7 @@ impl Bench {
                     polled
                 });
                 let woken = first.await;
+                // Sending fails only if the benchmark has already failed.
                 let _ = done.send(matches!(woken, Some(Err(WatchEnd::Cancelled))));
             });
         }

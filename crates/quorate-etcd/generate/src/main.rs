@@ -12,7 +12,9 @@ const FILES: [&str; 4] = ["rpc.proto", "lock.proto", "election.proto", "health.p
 fn main() -> Result<(), Box<dyn Error>> {
     let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut descriptors = protox::compile(FILES, [package.join("proto")])?;
-    descriptors.file.iter_mut().for_each(|file| file.source_code_info = None);
+    for file in &mut descriptors.file {
+        file.source_code_info = None;
+    }
     std::fs::write(package.join("src/proto/descriptors.bin"), descriptors.encode_to_vec())?;
     // JSON needs the name `peerURLs`, which would be `peer_ur_ls` in Rust.
     let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);

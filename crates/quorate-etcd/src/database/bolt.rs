@@ -9,9 +9,9 @@
 //!   bucket   root page 8 | sequence 8 | its only page, if the root page is 0
 //! ```
 //!
-//! Pages 0 and 1 contain a meta instead of elements, and the later transaction counts. An offset
-//! counts from its element. Each bucket is a B+ tree, and the root tree lists the buckets. Free
-//! pages contain old data, so a reader must follow the trees.
+//! Pages 0 and 1 contain a meta instead of elements, and the meta with the later transaction is
+//! the valid one. An offset is relative to the start of its element. Each bucket is a B+ tree, and
+//! the root tree lists the buckets. Free pages contain old data, so a reader must follow the trees.
 
 pub(super) const MAGIC: u32 = 0xED0C_DAED;
 pub(super) const VERSION: u32 = 2;
@@ -23,7 +23,7 @@ pub(super) const BUCKET_BYTES: usize = 16;
 /// The size of a meta without its checksum.
 pub(super) const META_BYTES: usize = 56;
 
-/// The size of the written pages. A reader takes the size from the meta.
+/// The page size of the files that this module writes. A reader takes the size from the meta.
 pub(super) const PAGE_BYTES: usize = 4096;
 
 pub(super) const BRANCH_PAGE: u16 = 1;

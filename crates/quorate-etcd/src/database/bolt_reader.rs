@@ -81,8 +81,13 @@ impl<F: Read + Seek> BoltReader<F> {
 
     /// Returns the value of a key in a small bucket.
     pub(super) fn get(&mut self, bucket: &str, key: &str) -> io::Result<Option<BoltEntry>> {
-        let mut entries = self.entries(bucket)?;
-        entries.find(|entry| !entry.as_ref().is_ok_and(|entry| entry.key != key)).transpose()
+        for entry in self.entries(bucket)? {
+            let entry = entry?;
+            if entry.key == key {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -97,10 +102,17 @@ fn read_meta(file: &mut (impl Read + Seek), page: u64, offset: u64) -> io::Resul
     if checksum.get_u64_le() != meta_checksum(meta) {
         return Err(damaged(page, "the checksum of its meta does not match"));
     }
-    let [magic, version, page_bytes, _flags] = [(); 4].map(|()| meta.get_u32_le());
-    let [root, _sequence, _freelist, pages, transaction] = [(); 5].map(|()| meta.get_u64_le());
-    let page_bytes = u64::from(page_bytes);
-    if (magic, version) != (MAGIC, VERSION) || !PAGE_SIZES.contains(&page_bytes) {
+
+    let magic = meta.get_u32_le();
+    let version = meta.get_u32_le();
+    let page_bytes = u64::from(meta.get_u32_le());
+    let _flags = meta.get_u32_le();
+    let root = meta.get_u64_le();
+    let _sequence = meta.get_u64_le();
+    let _freelist = meta.get_u64_le();
+    let pages = meta.get_u64_le();
+    let transaction = meta.get_u64_le();
+    if magic != MAGIC || version != VERSION || !PAGE_SIZES.contains(&page_bytes) {
         let problem = format!("unknown format {version}, with pages of {page_bytes} bytes");
         return Err(damaged(page, problem));
     }
@@ -110,19 +122,24 @@ fn read_meta(file: &mut (impl Read + Seek), page: u64, offset: u64) -> io::Resul
 /// An iterator over the entries of a tree. The caller stops at the first error.
 pub(super) struct BoltWalk<'a, F> {
     reader: &'a mut BoltReader<F>,
-    /// The pages that remain, the next one last.
+    /// The stack of the pages that the walk has yet to read.
     pending: Vec<u64>,
     /// The remaining entries of the current leaf.
     entries: std::vec::IntoIter<BoltEntry>,
-    /// Whether each page was read. It grows up to the highest one.
+    /// Whether the walk has read each page, by page id. Pages beyond its end are unread.
     is_read: Vec<bool>,
     last_key: Option<Bytes>,
 }
 
 impl<'a, F: Read + Seek> BoltWalk<'a, F> {
     fn new(reader: &'a mut BoltReader<F>) -> Self {
-        let (pending, entries, is_read, last_key) = Default::default();
-        Self { reader, pending, entries, is_read, last_key }
+        Self {
+            reader,
+            pending: Vec::new(),
+            entries: Vec::new().into_iter(),
+            is_read: Vec::new(),
+            last_key: None,
+        }
     }
 
     /// Reads a page with its overflow pages.
@@ -131,6 +148,7 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
         if !(2..pages).contains(&page) {
             return Err(damaged(page, format!("it is in use, but the file has {pages} pages")));
         }
+
         let index = |number: u64| usize::try_from(number).map_err(|error| damaged(page, error));
         let mut bytes = vec![0; index(page_bytes)?];
         file.seek(SeekFrom::Start(page * page_bytes))?;
@@ -140,11 +158,14 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
         if id != page || overflow >= pages - page {
             return Err(damaged(page, format!("it has id {id} and {overflow} overflow pages")));
         }
+
         let range = index(page)?..index(page + overflow + 1)?;
         self.is_read.resize(self.is_read.len().max(range.end), false);
-        if self.is_read[range].iter_mut().any(|is_read| std::mem::replace(is_read, true)) {
+        let is_read = &mut self.is_read[range];
+        if is_read.contains(&true) {
             return Err(damaged(page, "the tree uses it twice"));
         }
+        is_read.fill(true);
         bytes.resize(index((overflow + 1) * page_bytes)?, 0);
         file.read_exact(&mut bytes[index(page_bytes)?..])?;
         Ok(bytes.into())
@@ -165,21 +186,22 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
         if kind != LEAF_PAGE {
             return Err(damaged(page, format!("it has kind {kind} and {count} elements")));
         }
+
         let mut entries = Vec::with_capacity(count);
         for (number, mut element) in elements.enumerate() {
             let is_bucket = element.get_u32_le() & BUCKET_FLAG != 0;
-            let mut end = HEADER_BYTES + number * ELEMENT_BYTES;
-            let [key_at, value_at, end] = [(); 3].map(|()| {
-                end = end.saturating_add(element.get_u32_le() as usize);
-                end
-            });
+            let element_at = HEADER_BYTES + number * ELEMENT_BYTES;
+            let key_at = element_at.saturating_add(element.get_u32_le() as usize);
+            let value_at = key_at.saturating_add(element.get_u32_le() as usize);
+            let end = value_at.saturating_add(element.get_u32_le() as usize);
             if key_at < used || end > bytes.len() {
                 return Err(damaged(page, format!("element {number} is outside of its space")));
             }
             used = end;
             let key = bytes.slice(key_at..value_at);
             let value = bytes.slice(value_at..end);
-            if self.last_key.replace(key.clone()).is_some_and(|last| last >= key) {
+            let last_key = self.last_key.replace(key.clone());
+            if last_key.is_some_and(|last| last >= key) {
                 return Err(damaged(page, format!("the key of element {number} is out of order")));
             }
             entries.push(BoltEntry { key, value, page, is_bucket });

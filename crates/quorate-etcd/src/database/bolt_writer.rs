@@ -12,7 +12,9 @@ use super::bolt::{
     PAGE_BYTES, VERSION, meta_checksum,
 };
 
-/// A page holds 120 children. One place stays free for the last child of each level.
+/// The number of children at which a branch is written.
+///
+/// A page holds 120. One place stays free, because `write_tree` adds a last child to each level.
 const MAX_CHILDREN: usize = 119;
 
 /// The file has no list of free pages, as in etcd. bbolt then derives it from the trees.
@@ -38,7 +40,7 @@ impl<W: Write> BoltWriter<W> {
     /// Writes the metas.
     pub(super) fn new(out: W, layout: BoltLayout) -> io::Result<Self> {
         let mut writer = Self { out, next_page: 0, buckets: Vec::new() };
-        // bbolt writes each transaction to the meta with its parity.
+        // bbolt writes even transactions to page 0, and odd transactions to page 1.
         for transaction in [2, 3] {
             let mut meta = Vec::new();
             for number in [MAGIC, VERSION, length(PAGE_BYTES), 0] {
@@ -85,7 +87,8 @@ impl<W: Write> BoltWriter<W> {
         for entry in entries {
             let (key, value) = entry?;
             let entry_bytes = ELEMENT_BYTES + key.len() + value.len();
-            // A leaf takes another page rather than waste more than an eighth of its size.
+            // An entry that does not fit starts a new leaf. If that would waste more than an eighth
+            // of the current leaf, the current leaf gets an overflow page instead.
             let room = bytes.next_multiple_of(PAGE_BYTES) - bytes;
             if entry_bytes > room && room * 8 <= bytes {
                 let child = self.write_leaf(flags, &std::mem::take(&mut leaf))?;
@@ -95,7 +98,9 @@ impl<W: Write> BoltWriter<W> {
             bytes += entry_bytes;
             leaf.push((key, value));
         }
-        // No level is empty, so each branch gets two children. bbolt panics if it has only one.
+
+        // No level is empty, so each branch gets at least two children. bbolt panics on a branch
+        // with only one child.
         let mut child = self.write_leaf(flags, &leaf)?;
         for mut children in levels {
             children.push(child);
@@ -104,7 +109,9 @@ impl<W: Write> BoltWriter<W> {
         Ok(child.page)
     }
 
-    /// Adds a leaf to the unwritten branches, of which `levels` has the lowest one first.
+    /// Adds a leaf to the lowest unwritten branch, and writes the branches that are full.
+    ///
+    /// `levels` has the children of the unwritten branch of each level, lowest level first.
     fn add_child(&mut self, levels: &mut Vec<Vec<BoltChild>>, leaf: BoltChild) -> io::Result<()> {
         let mut child = leaf;
         for children in &mut *levels {
@@ -159,7 +166,9 @@ impl<W: Write> BoltWriter<W> {
         header.put_u16_le(count.try_into().expect("a page ends after a few thousand elements"));
         header.put_u32_le(length(pages - 1));
         self.out.write_all(&header)?;
-        parts.iter().try_for_each(|part| self.out.write_all(part))?;
+        for part in parts {
+            self.out.write_all(part)?;
+        }
         self.out.write_all(&[0; PAGE_BYTES][..pages * PAGE_BYTES - bytes])?;
         self.next_page += pages as u64;
         Ok(page)

@@ -13,7 +13,9 @@ use quorate::backup::{BackupHead, BackupLease, BackupVersion};
 use quorate::{Index, LeaseId, Revision};
 
 use super::bolt_reader::{BoltEntry, BoltReader};
-use super::schema::{self, LeaseDetails, StoredAlarm, StoredLease, StoredVersion, decode_position};
+use super::schema::{
+    self, DecodedPosition, LeaseDetails, StoredAlarm, StoredLease, StoredVersion, decode_position,
+};
 use super::{damaged, users};
 
 /// An open database. It keeps the positions of the live keys in memory, but no values.
@@ -42,6 +44,7 @@ impl<F: Read + Seek> DatabaseReader<F> {
             let text = "the database lacks the buckets `key` and `meta` of an etcd";
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+
         let mut revision = Revision::new(1);
         let mut newest = BTreeMap::new();
         for entry in bolt.entries(schema::KEYS)? {
@@ -55,6 +58,7 @@ impl<F: Read + Seek> DatabaseReader<F> {
         }
         let head = read_head(&mut bolt, revision)?;
         let live = newest.into_values().collect();
+
         let mut alarms = Vec::new();
         let mut has_other_alarm = false;
         for entry in bolt.entries(schema::ALARMS)? {
@@ -73,7 +77,7 @@ impl<F: Read + Seek> DatabaseReader<F> {
     ///
     /// # Errors
     ///
-    /// Those of [`open`](Self::open). The caller stops at the first one.
+    /// The same as for [`open`](Self::open). The caller must stop at the first error.
     pub fn versions(&mut self) -> io::Result<impl Iterator<Item = io::Result<BackupVersion>>> {
         let live = &self.live;
         let leases = &self.head.leases;
@@ -91,15 +95,18 @@ impl<F: Read + Seek> DatabaseReader<F> {
 
 /// Decodes an entry of the bucket `key`.
 fn decode_version(entry: &BoltEntry) -> io::Result<BackupVersion> {
-    let Some(((main, sub_revision), mark @ (b"" | schema::DELETION_MARK))) =
+    let Some(DecodedPosition { main, sub, rest: mark @ (b"" | schema::DELETION_MARK) }) =
         decode_position(&entry.key)
     else {
         return Err(damaged(entry.page, "the key of a version is not a revision"));
     };
     let stored: StoredVersion = decode(entry.page, entry.value.clone())?;
-    let key = stored.key;
-    let mod_revision = Revision::new(main);
-    let deletion = BackupVersion { key, mod_revision, sub_revision, ..BackupVersion::default() };
+    let deletion = BackupVersion {
+        key: stored.key,
+        mod_revision: Revision::new(main),
+        sub_revision: sub,
+        ..BackupVersion::default()
+    };
     // The `bump-revision` of etcd writes an empty value, which only raises the revision.
     if !mark.is_empty() || entry.value.is_empty() {
         return Ok(deletion);
@@ -126,14 +133,16 @@ fn read_head(bolt: &mut BoltReader<impl Read + Seek>, last: Revision) -> io::Res
     for key in schema::COMPACTIONS {
         let Some(entry) = bolt.get(schema::META, key)? else { continue };
         let invalid = || damaged(entry.page, format!("{key} is not a revision"));
-        let ((main, _), _) = decode_position(&entry.value).ok_or_else(invalid)?;
+        let main = decode_position(&entry.value).ok_or_else(invalid)?.main;
         head.revision = head.revision.max(Revision::new(main));
     }
     head.compacted = Some(head.revision);
+
     for (bucket, key) in [(schema::META, schema::INDEX), (schema::OWN, schema::OWN_INDEX)] {
         let Some(entry) = bolt.get(bucket, key)? else { continue };
         head.applied = head.applied.max(Index::new(number(entry.page, &entry.value)?));
     }
+
     for entry in bolt.entries(schema::LEASES)? {
         let BoltEntry { value, page, .. } = entry?;
         let StoredLease { id, ttl_seconds } = decode(page, value)?;
@@ -141,8 +150,12 @@ fn read_head(bolt: &mut BoltReader<impl Read + Seek>, last: Revision) -> io::Res
         let lease = BackupLease { ttl, remaining: ttl, scope: Bytes::new() };
         head.leases.insert(LeaseId::new(id), lease);
     }
+
+    // If an etcd has served the database, the bucket of this program is outdated.
     if bolt.get(schema::CLUSTER, schema::CLUSTER_VERSION)?.is_none() {
-        bolt.entries(schema::OWN)?.try_for_each(|entry| add_own_entry(&mut head, &entry?))?;
+        for entry in bolt.entries(schema::OWN)? {
+            add_own_entry(&mut head, &entry?)?;
+        }
     }
     users::read_buckets(bolt, &mut head.attributes)?;
     Ok(head)
@@ -153,8 +166,11 @@ fn add_own_entry(head: &mut BackupHead, entry: &BoltEntry) -> io::Result<()> {
         head.attributes.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(&entry.value));
     } else if let Some(id) = entry.key.strip_prefix(schema::OWN_LEASE) {
         let details: LeaseDetails = decode(entry.page, entry.value.clone())?;
-        let [ttl, remaining] = [details.ttl_ms, details.remaining_ms].map(Duration::from_millis);
-        let lease = BackupLease { ttl, remaining, scope: Bytes::copy_from_slice(&details.scope) };
+        let lease = BackupLease {
+            ttl: Duration::from_millis(details.ttl_ms),
+            remaining: Duration::from_millis(details.remaining_ms),
+            scope: Bytes::copy_from_slice(&details.scope),
+        };
         head.leases.insert(LeaseId::new(number(entry.page, id)?), lease);
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Writes the content of a backup as a database of etcd.
 //!
-//! The file names no version of etcd, because an etcd refuses the data of a later one.
+//! The file names no version of etcd, because etcd refuses the data of a later version.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl DatabaseContent<'_> {
     ///
     /// # Errors
     ///
-    /// The first error among `versions`, or that of `out`.
+    /// The first error among `versions`, or an error of `out`.
     pub fn write(
         &self,
         versions: impl Iterator<Item = quorate::Result<BackupVersion>>,
@@ -58,7 +58,8 @@ impl DatabaseContent<'_> {
         mut writer: BoltWriter<impl Write>,
         versions: impl Iterator<Item = quorate::Result<BackupVersion>>,
     ) -> io::Result<BoltLayout> {
-        let versions = versions.map(|it| it.map(encode_version).map_err(io::Error::other));
+        let versions =
+            versions.map(|version| version.map(encode_version).map_err(io::Error::other));
         writer.write_bucket(schema::KEYS, versions)?;
         let leases = self.head.leases.iter().map(|(id, lease)| {
             let ttl_seconds = millis(lease.ttl).div_ceil(1_000).cast_signed();
@@ -98,9 +99,11 @@ impl DatabaseContent<'_> {
             .filter(|(key, _)| !key.starts_with(AUTH_ATTRIBUTE.as_bytes()))
             .map(|(key, value)| ([schema::OWN_ATTRIBUTE, &key[..]].concat(), value.to_vec()));
         let leases = leases.iter().map(|(id, lease)| {
-            let ttl_ms = millis(lease.ttl);
-            let remaining_ms = millis(lease.remaining);
-            let details = LeaseDetails { ttl_ms, remaining_ms, scope: lease.scope.clone() };
+            let details = LeaseDetails {
+                ttl_ms: millis(lease.ttl),
+                remaining_ms: millis(lease.remaining),
+                scope: lease.scope.clone(),
+            };
             ([schema::OWN_LEASE, &id.get().to_be_bytes()[..]].concat(), details.encode_to_vec())
         });
         std::iter::once(index).chain(attributes).chain(leases)

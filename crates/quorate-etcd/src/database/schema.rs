@@ -12,9 +12,9 @@
 //! | `cluster` | `clusterVersion` | text |
 //! | `quorate` | `applied`; `attribute/KEY`; `lease/ID` | number; value; [`LeaseDetails`] |
 //!
-//! The bucket `quorate` contains what etcd has no place for. An etcd keeps it without updating it.
-//! Each etcd that serves a database writes `clusterVersion`, and this program never does, so that
-//! key shows whether the bucket is outdated.
+//! The bucket `quorate` contains what etcd has no place for. etcd keeps this bucket, but does not
+//! update it. etcd writes `clusterVersion` to every database that it serves, and this program never
+//! does. So if that key exists, the bucket `quorate` is outdated.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -36,7 +36,7 @@ pub(super) const AUTH_ENABLED: &str = "authEnabled";
 pub(super) const AUTH_REVISION: &str = "authRevision";
 pub(super) const CLUSTER_VERSION: &str = "clusterVersion";
 
-/// The applied index, which the restore of etcd resets in `meta`.
+/// A copy of the applied index, because the restore of etcd resets the index in `meta`.
 pub(super) const OWN_INDEX: &str = "applied";
 pub(super) const OWN_ATTRIBUTE: &[u8] = b"attribute/";
 pub(super) const OWN_LEASE: &[u8] = b"lease/";
@@ -61,7 +61,7 @@ pub(super) struct StoredVersion {
     pub(super) lease: u64,
 }
 
-/// A lease without its remaining time, to which etcd could limit every later renewal.
+/// A lease. The remaining time is omitted, because etcd could limit every later renewal to it.
 #[derive(Message)]
 pub(super) struct StoredLease {
     #[prost(uint64, tag = "1")]
@@ -93,10 +93,18 @@ pub(super) fn encode_position(main: u64, sub: u32) -> Vec<u8> {
     [&main.to_be_bytes()[..], b"_", &u64::from(sub).to_be_bytes()].concat()
 }
 
-/// Returns the position at the start of `bytes`, and the remaining bytes.
-pub(super) fn decode_position(mut bytes: &[u8]) -> Option<((u64, u32), &[u8])> {
+/// A position that was read from the start of some bytes.
+pub(super) struct DecodedPosition<'a> {
+    pub(super) main: u64,
+    pub(super) sub: u32,
+    /// The bytes after the position.
+    pub(super) rest: &'a [u8],
+}
+
+/// Decodes the position at the start of `bytes`.
+pub(super) fn decode_position(mut bytes: &[u8]) -> Option<DecodedPosition<'_>> {
     let main = bytes.try_get_u64().ok()?;
     let separator = bytes.try_get_u8().ok()?;
     let sub = u32::try_from(bytes.try_get_u64().ok()?).ok()?;
-    (separator == b'_').then_some(((main, sub), bytes))
+    (separator == b'_').then_some(DecodedPosition { main, sub, rest: bytes })
 }

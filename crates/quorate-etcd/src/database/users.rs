@@ -32,10 +32,12 @@ pub const SECRET_ATTRIBUTE: &str = "auth/secret";
 const RECORDS: [(&str, &str); 2] =
     [(schema::ROLES, ROLE_ATTRIBUTES), (schema::USERS, USER_ATTRIBUTES)];
 
-/// The highest auth revision in a valid database. etcd reads that of a JWT as a `float64`.
+/// The highest auth revision in a valid database. etcd reads the revision in a JWT as a `float64`.
 const MAX_REVISION: u64 = 1 << 53;
 
-/// Whether authentication is on, and the auth revision. No value occurs twice in a cluster.
+/// Whether authentication is on, and the auth revision.
+///
+/// A cluster never returns to an earlier value, so an unchanged value means an unchanged policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuthMode {
     /// Counts the changes of users and roles, and how often authentication was turned off.

@@ -1,7 +1,8 @@
 //! The NOSPACE alarm, which rejects writes that add data until an operator disarms it.
 //!
-//! Each member that has reached the quota has an attribute. Puts run in a transaction that requires
-//! that there is none, so the alarm starts and ends at the same log position on all members.
+//! The alarm of a member that has reached the quota is a replicated attribute. Each put runs in a
+//! transaction that requires that no such attribute exists, so an alarm starts and ends at the same
+//! log position on all members.
 
 use bytes::Bytes;
 use quorate::members::MemberList;
@@ -14,24 +15,28 @@ use super::error::EtcdError;
 /// The prefix of the attributes. The id of the member follows.
 const PREFIX: &str = "nospace/";
 
-/// Returns the members that have a NOSPACE alarm, as far as this member knows. It needs no quorum.
+/// Returns the members that have a NOSPACE alarm, from local data and without a quorum.
 ///
 /// # Errors
 ///
 /// Fails if the node has shut down or is overloaded.
 pub async fn alarms(node: &Node) -> quorate::Result<Vec<NodeId>> {
-    Ok(members_of(node.store().attributes().list_local(PREFIX).await?.iter().map(|it| &it.0)))
+    let attributes = node.store().attributes().list_local(PREFIX).await?;
+    Ok(members_of(attributes.iter().map(|(key, _)| key)))
 }
 
 /// Adds the members whose disks are full to a list of alarms. Those alarms end by themselves.
 pub(super) fn with_full_disks(
     mut alarms: Vec<NodeId>,
-    node: &quorate::Status,
+    status: &quorate::Status,
     list: &MemberList,
 ) -> Vec<NodeId> {
     for member in &list.members {
-        let is_full = if member.id == node.id { node.disk.is_full } else { member.is_disk_full };
-        alarms.extend(Some(member.id).filter(|id| is_full && !alarms.contains(id)));
+        let is_full =
+            if member.id == status.id { status.disk.is_full } else { member.is_disk_full };
+        if is_full && !alarms.contains(&member.id) {
+            alarms.push(member.id);
+        }
     }
     alarms
 }
@@ -58,7 +63,8 @@ impl Services {
 
     /// Fails if there is an alarm. This is for writes that cannot be part of a transaction.
     pub(super) async fn check_no_alarm(&self) -> Result<(), EtcdError> {
-        // Another member may have disarmed an alarm that this member still knows.
+        // The local list can still contain an alarm that another member has disarmed, so a
+        // linearizable read confirms the alarm.
         if alarms(&self.node).await?.is_empty() || self.list_alarms().await?.is_empty() {
             return Ok(());
         }
@@ -68,11 +74,11 @@ impl Services {
     /// Converts the error of a write, and raises the alarm of this member if it has no space.
     pub(super) async fn raise_if_no_space(&self, error: quorate::Error) -> EtcdError {
         let id = self.node.id();
-        // A full disk needs no operator to end its alarm.
+        // A full disk gets no attribute, because its alarm must end without an operator.
         let is_disk = error.io_error().is_some();
         if error.is_no_space()
             && !is_disk
-            && alarms(&self.node).await.is_ok_and(|all| !all.contains(&id))
+            && alarms(&self.node).await.is_ok_and(|alarmed| !alarmed.contains(&id))
         {
             // If this fails, the next rejected write tries again.
             if raise_alarm(&self.store, id).await.is_ok() {
@@ -84,7 +90,8 @@ impl Services {
 
     /// Returns the members that have an alarm, with a linearizable read.
     pub(super) async fn list_alarms(&self) -> quorate::Result<Vec<NodeId>> {
-        Ok(members_of(self.store.attributes().list(PREFIX).await?.iter().map(|it| &it.0)))
+        let attributes = self.store.attributes().list(PREFIX).await?;
+        Ok(members_of(attributes.iter().map(|(key, _)| key)))
     }
 }
 
@@ -95,7 +102,8 @@ pub(super) async fn raise_alarm(store: &Store, member: NodeId) -> Result<(), Etc
 
 /// Disarms the alarm of a member. Returns whether there was one.
 pub(super) async fn disarm_alarm(store: &Store, member: NodeId) -> Result<bool, EtcdError> {
-    Ok(store.attributes().delete(alarm_attribute(member).0).await?)
+    let (key, _) = alarm_attribute(member);
+    Ok(store.attributes().delete(key).await?)
 }
 
 /// Returns the members whose alarms are among these keys of attributes.

@@ -1,7 +1,8 @@
 //! Limits the memory of the large requests that have not arrived completely.
 //!
-//! A connection interleaves its calls, so hundreds of requests can be incomplete at once. They
-//! cannot wait, because their unread bytes would block the other calls of their connection.
+//! A connection interleaves its calls, so hundreds of requests can be incomplete at once. A
+//! request above the limit fails instead of waiting, because its unread bytes would block the other
+//! calls of its connection.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,13 +18,13 @@ use tonic::Status;
 use super::budget::{ClientConnection, MAX_EXEMPT_BYTES};
 use super::error::EtcdError;
 
-/// A request fails if this many bytes of other requests have arrived at the member.
+/// A large request fails if the other incomplete requests of the member hold this many bytes.
 const MAX_MEMBER_BYTES: usize = 128 << 20;
 
-/// The same limit for one connection.
+/// A large request fails if the other incomplete requests of its connection hold this many bytes.
 const MAX_CONNECTION_BYTES: usize = 32 << 20;
 
-/// The body of a call with one request, which counts its bytes until it is decoded.
+/// The body of a call with one request. Its bytes count against the limits until it is dropped.
 struct ArrivingBody {
     body: Body,
     member: Arc<AtomicUsize>,
@@ -43,12 +44,14 @@ impl ArrivingBody {
         [&self.member, self.connection.arriving_bytes()]
     }
 
-    /// Returns the bytes of this request in the counters. Small requests are exempt.
+    /// Returns how many bytes this request has added to each counter. Small requests are exempt.
     fn counted(&self) -> usize {
         if self.received > MAX_EXEMPT_BYTES { self.received } else { 0 }
     }
 
-    /// Returns false if there is no room. One request of each connection always has room.
+    /// Counts `data`, and returns whether the request is still within the limits.
+    ///
+    /// The only large request of a connection is always admitted.
     fn admit(&mut self, data: &[u8]) -> bool {
         let before = self.counted();
         self.received += data.len();
@@ -56,6 +59,7 @@ impl ArrivingBody {
         if added == 0 {
             return true;
         }
+        // The bytes that the other requests hold.
         let [member, connection] =
             self.counters().map(|counter| counter.fetch_add(added, Ordering::Relaxed) - before);
         connection == 0 || (member < MAX_MEMBER_BYTES && connection < MAX_CONNECTION_BYTES)
@@ -72,7 +76,9 @@ impl http_body::Body for ArrivingBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
-        if data.is_some_and(|data| !self.admit(data)) {
+        if let Some(data) = data
+            && !self.admit(data)
+        {
             let refusal = Status::from(EtcdError::TooManyRequests);
             return Poll::Ready(Some(Err(axum::Error::new(refusal))));
         }
@@ -86,8 +92,11 @@ impl http_body::Body for ArrivingBody {
 
 impl Drop for ArrivingBody {
     fn drop(&mut self) {
-        for counter in self.counters().into_iter().filter(|_| self.counted() > 0) {
-            counter.fetch_sub(self.counted(), Ordering::Relaxed);
+        let counted = self.counted();
+        if counted > 0 {
+            for counter in self.counters() {
+                counter.fetch_sub(counted, Ordering::Relaxed);
+            }
         }
     }
 }

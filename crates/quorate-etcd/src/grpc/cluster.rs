@@ -41,7 +41,9 @@ pub fn advertised_peer_urls(address: &str) -> &str {
 pub async fn publish_client_urls(node: &Node, urls: &[String]) -> quorate::Result<()> {
     let attributes = node.store().attributes();
     attributes.put(client_urls_key(node.id()), urls.join(",")).await?;
-    // The members are read last, so that they contain each new member that has published its URLs.
+
+    // Read the members after the attributes. Otherwise the URLs of a member that joins between the
+    // two reads would be deleted.
     let published = attributes.list_local(CLIENT_URLS).await?;
     let list = node.members().list().await?;
     for (key, _) in published {
@@ -94,14 +96,15 @@ impl Cluster for Services {
         if !list.members.iter().any(|other| other.id != id && other.role == MemberRole::Voter) {
             return Err(EtcdError::NotEnoughStarted.into());
         }
-        // A member that removes itself cannot read anything afterwards.
+
+        // Build the response first, because a member that removes itself cannot read afterwards.
         let header = self.current_header()?;
         let mut members = self.local_members().await?;
         members.retain(|member| member.id != id.get());
         let removed = self.node.members().remove(id).await;
         removed.map_err(|error| change_error(error, EtcdError::Unhealthy))?;
         // If this fails, the next start of a member deletes the attribute.
-        drop(self.store.attributes().delete(client_urls_key(id)).await);
+        let _ = self.store.attributes().delete(client_urls_key(id)).await;
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -166,11 +169,15 @@ impl Services {
             let list = self.list_with(id).await?;
             check_unused(&list, urls, Some(id))?;
             let member = list.get(id).ok_or(EtcdError::MemberNotFound)?;
-            // No member uses these addresses, and a new member must find exactly its own URLs.
+            // The former URLs are dropped if no other member connects to them: the member is alone,
+            // or it has not joined yet. A joining member must find exactly its own URLs in the
+            // list.
             let is_unused = member.role == MemberRole::Invited || list.members.len() == 1;
             let new = with_former_urls(if is_unused { "" } else { &member.address }, urls);
-            let changed = self.node.members().compare_and_set_address(id, &member.address, new);
-            if changed.await.map_err(|error| change_error(error, EtcdError::Unhealthy))? {
+            let change = self.node.members().compare_and_set_address(id, &member.address, new);
+            let is_changed =
+                change.await.map_err(|error| change_error(error, EtcdError::Unhealthy))?;
+            if is_changed {
                 return Ok(());
             }
         }
@@ -200,7 +207,7 @@ impl Services {
 
 /// Converts the error of a change. `unresponsive` is for a member that does not respond in time.
 fn change_error(error: quorate::Error, unresponsive: EtcdError) -> EtcdError {
-    // The operator needs the reason, and the text of etcd has no room for it.
+    // Log the reason for the operator, because the client gets only the fixed text of etcd.
     tracing::warn!(%error, "a change of the members has failed");
     match error.kind() {
         ErrorKind::Unavailable if !error.is_unknown() => unresponsive,
@@ -229,16 +236,17 @@ fn address(mut urls: Vec<String>) -> Result<String, EtcdError> {
 
 /// Returns an address that advertises `urls`, and keeps all other URLs of the `current` one.
 ///
-/// The member may be at any of them, also at those of an update that is not complete.
+/// The member may still listen at any of the current URLs, including those that an earlier,
+/// incomplete update has replaced.
 fn with_former_urls(current: &str, urls: &str) -> String {
     let is_replaced = |url: &&str| !split_urls(urls).any(|new| new == *url);
-    match split_urls(current).filter(is_replaced).collect::<Vec<_>>().join(",") {
-        former if former.is_empty() => urls.to_owned(),
-        former => format!("{former}{MOVE_SEPARATOR}{urls}"),
-    }
+    let former = split_urls(current).filter(is_replaced).collect::<Vec<_>>().join(",");
+    if former.is_empty() { urls.to_owned() } else { format!("{former}{MOVE_SEPARATOR}{urls}") }
 }
 
-/// Fails if a member other than `owner` has one of the URLs. The library compares whole addresses.
+/// Fails if a member other than `owner` has one of the URLs in `address`.
+///
+/// The library compares only whole addresses, so it would not detect a single shared URL.
 fn check_unused(list: &MemberList, address: &str, owner: Option<NodeId>) -> Result<(), EtcdError> {
     let others = list.members.iter().filter(|member| Some(member.id) != owner);
     let mut used = others.flat_map(|member| split_urls(advertised_peer_urls(&member.address)));

@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::auth::UserRights;
 use super::error::EtcdError;
-use super::lock::directory;
+use super::lock::{QueueHead, directory};
 use super::{ClientConnection, RpcResult, Services, convert};
 use crate::proto::v3electionpb::{self as pb, election_server::Election};
 
@@ -23,11 +23,12 @@ impl Election for Services {
         self.check_size(request.get_ref()).map_err(EtcdError::without_code)?;
         let caller = self.caller(&request);
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
-        let campaign =
-            |it: &Store, lease| it.election(&name).etcd_layout().campaign_with_lease(lease, &value);
+        let campaign = |store: &Store, lease| {
+            store.election(&name).etcd_layout().campaign_with_lease(lease, &value)
+        };
         let elected = self.wait_in_queue(caller, &name, lease, campaign).await;
         let elected = elected.and_then(|elected| elected.ok_or(EtcdError::ElectionNotLeader));
-        let (lease, elected) = elected.map_err(EtcdError::without_code)?;
+        let QueueHead { lease, key: elected } = elected.map_err(EtcdError::without_code)?;
         let leader = Some(pb::LeaderKey {
             name,
             key: elected.key,
@@ -47,12 +48,15 @@ impl Election for Services {
             self.check_size(request)?;
             let pb::ProclaimRequest { leader, value } = request.clone();
             let (key, is_candidate) = candidacy(leader)?;
-            // A missing key has the create revision 0, which a request may name too.
+            // A request with revision 0 would match a missing key, so also require that the key
+            // exists.
             let txn = Op::txn().when(Compare::exists(&key)).when(is_candidate);
             let txn = txn.then(Op::put(key, value).ignore_lease());
             let done = self.write_unless_alarm(&rights.store, txn.into()).await?;
-            let header = done.txn(0)?.succeeded().then(|| convert::header(done.header));
-            header.ok_or(EtcdError::ElectionNotLeader)
+            if !done.txn(0)?.succeeded() {
+                return Err(EtcdError::ElectionNotLeader);
+            }
+            Ok(convert::header(done.header))
         });
         let header = proclaim.await.map_err(EtcdError::without_code)?;
         Ok(Response::new(pb::ProclaimResponse { header }))
@@ -110,7 +114,8 @@ impl Election for Services {
 
 /// Reports each leader and each of its values.
 ///
-/// The observer of the library does not return the revisions and the lease that a response has.
+/// The observer of the library cannot be used: it lacks the revisions and the lease that a response
+/// must contain.
 struct LeaderObserver {
     store: Store,
     directory: Bytes,
@@ -142,7 +147,9 @@ impl LeaderObserver {
         }
     }
 
-    /// Returns the keys of the election after their next change, or `None` if it is compacted.
+    /// Returns the revision of the next change and the keys of the election at that revision.
+    ///
+    /// Without a watcher, returns the current keys. Returns `None` if the change is compacted.
     async fn next_candidates(&mut self) -> quorate::Result<Option<(Revision, Vec<KeyValue>)>> {
         let range = KeyRange::prefix(&self.directory);
         let Some(watcher) = &mut self.watcher else {

@@ -117,7 +117,7 @@ impl EtcdError {
         )
     }
 
-    /// Converts an error of the lock or the election service, which lose its code in etcd.
+    /// Converts an error of the lock or the election service. etcd gives these the code `Unknown`.
     pub(super) fn without_code(self) -> Status {
         Status::unknown(self.text())
     }
@@ -125,7 +125,7 @@ impl EtcdError {
 
 impl From<quorate::Error> for EtcdError {
     fn from(error: quorate::Error) -> Self {
-        // The text of etcd has no details.
+        // Log the details, because the client gets only the fixed text of etcd.
         tracing::debug!(%error, "a call has failed");
         match error.kind() {
             ErrorKind::Compacted(_) => Self::Compacted,
@@ -142,7 +142,8 @@ impl From<quorate::Error> for EtcdError {
             ErrorKind::Closed | ErrorKind::Halted | ErrorKind::Removed => Self::Stopped,
             // The text names the keys whose values cannot be read.
             _ if error.is_corrupt() => Self::Other(Code::DataLoss, error.to_string()),
-            // The errors below tell a client that its write has had no effect.
+            // The arms after this one tell a client that its write has had no effect, so a write
+            // with an unknown outcome must not reach them.
             _ if error.is_unknown() => Self::LeaderFailed,
             ErrorKind::PermissionDenied => Self::PermissionDenied,
             ErrorKind::Conflict => Self::PolicyChanged,

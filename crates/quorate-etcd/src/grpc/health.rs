@@ -30,7 +30,9 @@ pub async fn check_ready(node: &Node) -> Result<(), String> {
         Some(cause) => Err(cause),
         None if visible_leader(&status).is_none() => Err("RAFT NO LEADER".to_owned()),
         None if !status.is_ready => Err("the member does not count for the quorum".to_owned()),
-        None => node.wait_ready(PROBE_TIMEOUT).await.map_err(|it| format!("RANGE ERROR:{it}")),
+        None => {
+            node.wait_ready(PROBE_TIMEOUT).await.map_err(|error| format!("RANGE ERROR:{error}"))
+        }
     }
 }
 
@@ -49,7 +51,7 @@ impl Health for Services {
         let statuses = if request.get_ref().service.is_empty() {
             status_changes(Arc::clone(&self.node))
         } else {
-            // The only item of an empty set is the end of its node.
+            // An empty watch set yields an item only when the node ends.
             let end = self.store.watch_set().map(|_| ServingStatus::NotServing);
             stream::iter([ServingStatus::ServiceUnknown]).chain(end).boxed()
         };
@@ -62,6 +64,7 @@ fn status_changes(node: Arc<Node>) -> BoxStream<'static, ServingStatus> {
     let mut ticks = interval(WATCH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let changes = stream::unfold((node, ticks, None), async |(node, mut ticks, last)| {
+        // The stream ends when the node has ended and the client has received `NotServing`.
         while last != Some(ServingStatus::NotServing) || node.store().header().is_ok() {
             ticks.tick().await;
             let status = serving_status(&node).await;

@@ -16,11 +16,14 @@ use super::{ClientConnection, RpcResult, Services, convert, range_stream, txn};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{self as pb, kv_server::Kv};
 
+/// The maximum size of the response to a transaction. etcd sends no larger message either.
+///
 /// The ranges of a transaction can overlap, so the size of the store does not limit its response.
-/// etcd sends no larger message either.
 const MAX_TXN_RESPONSE_BYTES: usize = 2 << 30;
 
-/// Sets the options of a range read. The read has another type inside a transaction than outside.
+/// Sets the options of a range read.
+///
+/// This is a macro because the read has different types inside and outside a transaction.
 macro_rules! with_range_options {
     ($read:expr, $request:ident) => {{
         let (sort_by, order) = sorting($request.sort_target, $request.sort_order)?;
@@ -51,21 +54,23 @@ impl Kv for Services {
         let request = request.get_ref();
         let read =
             |rights: Arc<UserRights>| async move { read_range(&rights.store, request).await };
-        let mut response = caller.read(read).await?;
-        let mut bytes = size_of_keys(&response.kvs);
-        let mut reserved = self.reserve(&connection, bytes).now_or_never();
-        if reserved.is_none() {
-            // Many waiting results would take much memory themselves, so read again after the wait.
-            drop(response);
-            let reservation = self.reserve(&connection, bytes).await;
-            response = caller.read(read).await?;
-            let expected = std::mem::replace(&mut bytes, size_of_keys(&response.kvs));
-            reserved = (bytes <= expected + expected / 8).then_some(reservation);
+        let response = caller.read(read).await?;
+        let bytes = size_of_keys(&response.kvs);
+        if let Some(reservation) = self.reserve(&connection, bytes).now_or_never() {
+            return convert_and_send(reservation, move || Ok(range_response(&response))).await;
         }
-        let reservation = match reserved {
-            Some(reservation) => reservation,
-            None => self.reserve(&connection, bytes).await,
-        };
+
+        // The budget is used up. Many waiting results would take much memory themselves, so discard
+        // the result, and read again after the wait.
+        drop(response);
+        let mut reservation = self.reserve(&connection, bytes).await;
+        let response = caller.read(read).await?;
+        let new_bytes = size_of_keys(&response.kvs);
+        if new_bytes > bytes + bytes / 8 {
+            // Release the reservation first, or this call could wait for its own bytes.
+            drop(reservation);
+            reservation = self.reserve(&connection, new_bytes).await;
+        }
         convert_and_send(reservation, move || Ok(range_response(&response))).await
     }
 
@@ -79,7 +84,8 @@ impl Kv for Services {
         let mut caller = self.caller(&request);
         let request = request.get_ref();
         let range = convert::key_range(request.key.clone(), request.range_end.clone())?;
-        let start = caller.read(|it| range_stream::start(it.store.clone(), request.clone()));
+        let start =
+            caller.read(|rights| range_stream::start(rights.store.clone(), request.clone()));
         let messages = start.await?;
         let messages = caller.restrict(move |rights| rights.check_read(&range), messages);
         Ok(self.send_stream(connection, messages))
@@ -222,7 +228,7 @@ pub(super) fn put_response(response: &PutResponse) -> pb::PutResponse {
     }
 }
 
-/// Converts the response to a deletion, and counts the deletion like a put.
+/// Converts the response to a deletion, and counts the deletion, only on this member.
 pub(super) fn delete_response(response: &DeleteResponse) -> pb::DeleteRangeResponse {
     counter!("etcd_mvcc_delete_total").increment(1);
     pb::DeleteRangeResponse {

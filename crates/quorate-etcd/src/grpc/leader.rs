@@ -15,10 +15,10 @@ use super::error::status;
 /// Returns the leader that clients see. An unopened cluster and a healing node have none.
 #[must_use]
 pub fn visible_leader(status: &quorate::Status) -> Option<NodeId> {
-    status
-        .raft
-        .leader
-        .filter(|_| !matches!(status.state, MemberState::Founding | MemberState::Healing))
+    match status.state {
+        MemberState::Founding | MemberState::Healing => None,
+        _ => status.raft.leader,
+    }
 }
 
 /// Returns whether the client wants its call to fail if this member knows no leader.
@@ -28,18 +28,19 @@ pub(super) fn is_required(headers: &HeaderMap) -> bool {
 
 /// Ends a stream that requires a leader, after three election timeouts without one.
 ///
-/// The guard has a watcher that waits for a revision that never comes. Its only item is its end.
+/// The guard holds a watcher that requires a leader and waits for a revision that never comes. So
+/// the watcher yields nothing until it ends. It is `None` if the stream requires no leader.
 pub(super) struct LeaderGuard(Option<Watcher>);
 
 impl Services {
     /// Returns the guard for the responses to `request`.
     pub(super) fn leader_guard<T>(&self, request: &Request<T>) -> Result<LeaderGuard, Status> {
-        let start = || {
-            let never = Revision::new(i64::MAX.cast_unsigned());
-            self.store.watch("\0").from_revision(never).require_leader().start()
-        };
-        let watcher = is_required(request.metadata().as_ref()).then(start);
-        Ok(LeaderGuard(watcher.transpose().map_err(status)?))
+        if !is_required(request.metadata().as_ref()) {
+            return Ok(LeaderGuard(None));
+        }
+        let never = Revision::new(i64::MAX.cast_unsigned());
+        let watcher = self.store.watch("\0").from_revision(never).require_leader().start();
+        Ok(LeaderGuard(Some(watcher.map_err(status)?)))
     }
 }
 

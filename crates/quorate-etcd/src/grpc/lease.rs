@@ -53,8 +53,9 @@ impl Lease for Services {
         let mut caller = self.caller(&request);
         caller.require(|_| Ok(())).await?;
         let store = self.store.clone();
-        let renewals =
-            request.into_inner().map_ok(move |it| renew(store.clone(), caller.clone(), it.id));
+        let renewals = request
+            .into_inner()
+            .map_ok(move |renewal| renew(store.clone(), caller.clone(), renewal.id));
         Ok(Response::new(guard.wrap(renewals.try_buffered(MAX_PENDING_RENEWALS))))
     }
 
@@ -86,9 +87,10 @@ impl Lease for Services {
         let mut caller = self.caller(&request);
         let all = caller.read(|rights| async move { Ok(rights.store.leases().await?) }).await?;
         let leases = all.leases.iter().map(|id| pb::LeaseStatus { id: id.get().cast_signed() });
-        let header = convert::header(all.header);
-        let leases = leases.collect();
-        let response = pb::LeaseLeasesResponse { header, leases };
+        let response = pb::LeaseLeasesResponse {
+            header: convert::header(all.header),
+            leases: leases.collect(),
+        };
         Ok(self.send(&ClientConnection::of(&request), response).await)
     }
 }
@@ -104,7 +106,8 @@ impl Services {
         if ttl > MAX_TTL_SECONDS {
             return Err(EtcdError::LeaseTtlTooLarge);
         }
-        // The minimum of the library, rounded up: a lease must last as long as the response says.
+        // The shortest TTL of the library is 1.5 election timeouts. Round it up to whole seconds,
+        // so that the response states the exact TTL of the lease.
         let min_ttl = (self.settings.election_timeout.as_millis() * 3).div_ceil(2000);
         let ttl = u64::try_from(ttl).unwrap_or(0).max(u64::try_from(min_ttl).unwrap_or(u64::MAX));
         let grant = caller.write(|rights| async move {
@@ -125,9 +128,10 @@ async fn renew(
     id: i64,
 ) -> Result<pb::LeaseKeepAliveResponse, Status> {
     let shared = &shared;
-    // A renewal can be repeated, so it is checked like a read.
+    // A renewal is safe to repeat, so its rights are checked like those of a read.
     let renewal = caller.read(|rights| async move {
-        // Only the renewals of an unrestricted store share log entries.
+        // Use the unrestricted store if the caller may do everything, because only its renewals are
+        // combined into shared log entries.
         let store = if rights.check_root().is_ok() { shared } else { &rights.store };
         match store.keep_alive(convert::lease(id)).await {
             Ok(renewed) => Ok((renewed.header, seconds(renewed.ttl))),

@@ -1,7 +1,8 @@
 //! Calls the services from within the process, for the HTTP APIs.
 //!
-//! The bytes of a large message hold its part of the budget for responses, and their release counts
-//! as the progress of the client. The clients of tonic copy them, and so release them too early.
+//! The bytes of a large message hold its reservation in the budget for responses, and dropping them
+//! counts as progress of the client. A tonic client cannot be used here: it copies the bytes, and
+//! so would release the reservation too early.
 
 use axum::Router;
 use axum::body::Body;
@@ -46,6 +47,7 @@ impl LocalCall {
         message.map(Some).ok_or_else(|| Status::internal("the response is incomplete"))
     }
 
+    /// Returns the next `bytes` bytes of the body, or `None` if it ends before them.
     async fn take(&mut self, mut bytes: usize) -> Result<Option<MessageParts>, Status> {
         let mut parts = Vec::new();
         while bytes > 0 {
@@ -54,7 +56,10 @@ impl LocalCall {
                 match frame.map_err(|error| Status::internal(error.to_string()))?.into_data() {
                     Ok(data) => self.rest = data,
                     Err(end) => {
-                        return end.trailers_ref().map_or(Ok(()), check_status).and(Ok(None));
+                        if let Some(trailers) = end.trailers_ref() {
+                            check_status(trailers)?;
+                        }
+                        return Ok(None);
                     }
                 }
             }
@@ -67,7 +72,10 @@ impl LocalCall {
 }
 
 fn check_status(headers: &HeaderMap) -> Result<(), Status> {
-    Status::from_header_map(headers).filter(|status| status.code() != Code::Ok).map_or(Ok(()), Err)
+    match Status::from_header_map(headers) {
+        Some(status) if status.code() != Code::Ok => Err(status),
+        _ => Ok(()),
+    }
 }
 
 /// An encoded message, in the parts that hold its share of the budget.

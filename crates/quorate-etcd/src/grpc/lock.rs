@@ -24,7 +24,7 @@ impl Lock for Services {
         };
         let held = self.wait_in_queue(caller, &request.name, request.lease, acquire).await;
         let held = held.and_then(|held| held.ok_or(EtcdError::SessionExpired));
-        let (_, held) = held.map_err(EtcdError::without_code)?;
+        let held = held.map_err(EtcdError::without_code)?.key;
         Ok(Response::new(pb::LockResponse { header: convert::header(held.header), key: held.key }))
     }
 
@@ -51,7 +51,7 @@ impl Services {
         name: &[u8],
         lease: i64,
         enter: impl Fn(&Store, LeaseId) -> Call<LeasedKey>,
-    ) -> Result<Option<(LeaseId, LeasedKey)>, EtcdError> {
+    ) -> Result<Option<QueueHead>, EtcdError> {
         let keys = KeyRange::prefix(directory(name));
         let check = |rights: &UserRights| rights.check_read_write(&keys);
         caller.require(check).await?;
@@ -61,6 +61,7 @@ impl Services {
             self.check_no_alarm().await?;
             convert::lease(lease)
         };
+
         let mut writer = caller.clone();
         let enter = &enter;
         let wait = writer.write(|rights| async move {
@@ -71,13 +72,21 @@ impl Services {
             }
         });
         let Some(held) = caller.unless_refused(check, wait).await?? else { return Ok(None) };
+
+        // The caller may have lost its permission just before the wait ended.
         if let Err(refusal) = caller.rights().await.and_then(|rights| check(&rights)) {
-            // If this fails, the key ends with its lease.
-            drop(self.store.delete(&held.key).await);
+            // If this fails, the key is deleted when its lease expires.
+            let _ = self.store.delete(&held.key).await;
             return Err(refusal);
         }
-        Ok(Some((lease, held)))
+        Ok(Some(QueueHead { lease, key: held }))
     }
+}
+
+/// The first entry of a wait queue, which holds the lock or leads the election.
+pub(super) struct QueueHead {
+    pub(super) lease: LeaseId,
+    pub(super) key: LeasedKey,
 }
 
 /// Returns the prefix of the keys of a lock or an election.

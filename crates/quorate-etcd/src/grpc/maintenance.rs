@@ -29,77 +29,85 @@ impl Maintenance for Services {
         let member = NodeId::new(request.member_id);
         let is_read = action == AlarmAction::Get;
         caller.require(|rights| if is_read { Ok(()) } else { rights.check_root() }).await?;
+
         let members = match (action, alarm) {
             (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {
-                let node = self.node.status();
-                // A member without room may take no entries, so its linearizable reads time out.
+                // A member with a full disk may accept no log entries. Its linearizable reads would
+                // time out, so it reads the alarms locally.
+                let is_disk_full = self.node.status().disk.is_full;
                 let list = async || {
-                    if node.disk.is_full {
-                        alarms(&self.node).await
-                    } else {
-                        self.list_alarms().await
-                    }
+                    if is_disk_full { alarms(&self.node).await } else { self.list_alarms().await }
                 };
                 let members = caller.read(|_| async { Ok(list().await?) }).await;
-                let node = self.node.status();
+                let node_status = self.node.status();
                 let all = self.node.members().list_local().await.map_err(status)?;
-                with_full_disks(none_if_diverged(&node, members)?, &node, &all)
+                with_full_disks(none_if_diverged(&node_status, members)?, &node_status, &all)
             }
             (_, AlarmType::Nospace) => {
                 let change = caller.write(|rights| async move {
                     rights.check_root()?;
                     match action {
                         AlarmAction::Activate => {
-                            raise_alarm(&rights.store, member).await.and(Ok(true))
+                            raise_alarm(&rights.store, member).await?;
+                            Ok(true)
                         }
                         _ => disarm_alarm(&rights.store, member).await,
                     }
                 });
-                change.await?.then_some(member).into_iter().collect()
+                let had_effect = change.await?;
+                if had_effect { vec![member] } else { Vec::new() }
             }
             (AlarmAction::Activate, AlarmType::Corrupt) => {
                 return Err(Status::unimplemented("only a state check raises the alarm CORRUPT"));
             }
             _ => Vec::new(),
         };
-        let node = self.node.status();
-        let is_corrupt = is_read && alarm != AlarmType::Nospace && node.checks.divergence_alarm;
-        let alarms = members.into_iter().map(|id| (id, AlarmType::Nospace));
-        let alarms = alarms
-            .chain(is_corrupt.then_some((node.id, AlarmType::Corrupt)))
-            .map(|(id, alarm)| pb::AlarmMember { member_id: id.get(), alarm: alarm.into() })
-            .collect();
+
+        let node_status = self.node.status();
+        let alarm_of = |id: NodeId, alarm: AlarmType| pb::AlarmMember {
+            member_id: id.get(),
+            alarm: alarm.into(),
+        };
+        let mut alarms: Vec<_> =
+            members.into_iter().map(|id| alarm_of(id, AlarmType::Nospace)).collect();
+        if is_read && alarm != AlarmType::Nospace && node_status.checks.divergence_alarm {
+            alarms.push(alarm_of(node_status.id, AlarmType::Corrupt));
+        }
         Ok(Response::new(pb::AlarmResponse { header: self.current_header()?, alarms }))
     }
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusResponse> {
         self.caller(&request).require(UserRights::check_root).await?;
         let members = self.node.members().list_local().await.map_err(status)?;
-        let node = self.node.status();
-        let alarms = none_if_diverged(&node, alarms(&self.node).await).map_err(status)?;
-        let alarms = with_full_disks(alarms, &node, &members);
-        let corrupt = node
-            .checks
-            .divergence_alarm
-            .then(|| format!("memberID:{} alarm:CORRUPT ", node.id.get()));
-        let leader = visible_leader(&node);
-        let no_leader = leader.is_none().then(|| EtcdError::NoLeader.text().to_owned());
-        let alarms = alarms.iter().map(|id| format!("memberID:{} alarm:NOSPACE ", id.get()));
+        let node_status = self.node.status();
+        let alarms = none_if_diverged(&node_status, alarms(&self.node).await).map_err(status)?;
+        let alarms = with_full_disks(alarms, &node_status, &members);
+        let leader = visible_leader(&node_status);
+
+        let mut errors = Vec::new();
+        if leader.is_none() {
+            errors.push(EtcdError::NoLeader.text().to_owned());
+        }
+        errors.extend(alarms.iter().map(|id| format!("memberID:{} alarm:NOSPACE ", id.get())));
+        if node_status.checks.divergence_alarm {
+            errors.push(format!("memberID:{} alarm:CORRUPT ", node_status.id.get()));
+        }
+
         Ok(Response::new(pb::StatusResponse {
             header: self.current_header()?,
             version: VERSION.to_owned(),
             storage_version: CLUSTER_VERSION.to_owned(),
             downgrade_info: Some(pb::DowngradeInfo::default()),
             // The two sizes are equal, so that tools find nothing to defragment.
-            db_size: convert::signed(node.store.data_bytes),
-            db_size_in_use: convert::signed(node.store.data_bytes),
-            db_size_quota: convert::signed(node.store.quota_bytes),
+            db_size: convert::signed(node_status.store.data_bytes),
+            db_size_in_use: convert::signed(node_status.store.data_bytes),
+            db_size_quota: convert::signed(node_status.store.quota_bytes),
             leader: leader.map_or(0, NodeId::get),
-            raft_index: node.raft.commit.get(),
-            raft_term: node.raft.term.get(),
-            raft_applied_index: node.raft.applied.get(),
-            errors: no_leader.into_iter().chain(alarms).chain(corrupt).collect(),
-            is_learner: members.get(node.id).is_none_or(|own| own.role != MemberRole::Voter),
+            raft_index: node_status.raft.commit.get(),
+            raft_term: node_status.raft.term.get(),
+            raft_applied_index: node_status.raft.applied.get(),
+            errors,
+            is_learner: members.get(node_status.id).is_none_or(|own| own.role != MemberRole::Voter),
         }))
     }
 
@@ -143,7 +151,8 @@ impl Maintenance for Services {
         let permit = Arc::clone(&self.downloads).try_acquire_owned();
         let permit = permit.or(Err(EtcdError::TooManyRequests))?;
         let header = self.current_header()?;
-        // A restore replaces the members, so the data is worth saving without them.
+        // If the members cannot be read, save the data without them. A restore replaces them
+        // anyway.
         let members = self.local_members().await.unwrap_or_default();
         let reader = self.node.backup_reader().await.map_err(status)?;
         let chunks = snapshot::download(reader, members, header, permit);
@@ -183,10 +192,13 @@ impl Services {
     }
 }
 
-/// Returns no alarms in place of the error of a diverged member, which reads no attributes.
+/// Replaces the error by an empty list on a diverged member, which cannot read its attributes.
 fn none_if_diverged<E>(
-    node: &quorate::Status,
+    node_status: &quorate::Status,
     alarms: Result<Vec<NodeId>, E>,
 ) -> Result<Vec<NodeId>, E> {
-    alarms.or_else(|error| if node.checks.divergence_alarm { Ok(Vec::new()) } else { Err(error) })
+    match alarms {
+        Err(_) if node_status.checks.divergence_alarm => Ok(Vec::new()),
+        result => result,
+    }
 }

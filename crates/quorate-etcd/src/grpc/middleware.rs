@@ -87,19 +87,22 @@ async fn handle(
     };
     metrics.started.increment(1);
     let started_at = Instant::now();
-    let code = Code::Cancelled;
-    let mut call = CallInProgress { metrics: Arc::clone(metrics), started_at, code };
+    // The call counts as cancelled until a status is seen.
+    let mut call =
+        CallInProgress { metrics: Arc::clone(metrics), started_at, code: Code::Cancelled };
+
     let requires_leader = leader::is_required(request.headers());
     let mut response = if requires_leader && leader::visible_leader(&state.node.status()).is_none()
     {
         Status::from(EtcdError::NoLeader).into_http()
     } else {
         let bytes = metrics.received_bytes.clone();
-        // Only the requests of this service can be large and numerous.
+        // Only the requests of the KV service can be large and numerous.
         let is_kv = request.uri().path().starts_with("/etcdserverpb.KV/");
         let request = if is_kv { limit_arrival(request, &state.arriving_bytes) } else { request };
         next.run(request.map(|body| Body::new(CountedBody { body, bytes, call: None }))).await
     };
+
     sending::replace_body(&mut response);
     // A call that fails before its first response has its status in the headers.
     if code_in(response.headers()) == Some(Code::OutOfRange)
@@ -121,7 +124,7 @@ async fn unknown_path(request: Request) -> Response {
     (StatusCode::NOT_FOUND, "404 page not found\n").into_response()
 }
 
-/// Returns the error of etcd, if the headers contain that of tonic for a message over the limit.
+/// Converts tonic's error for an oversized message to etcd's. Returns `None` for other errors.
 fn oversized_message(headers: &HeaderMap) -> Option<Status> {
     let status = Status::from_header_map(headers)?;
     let sizes = status.message().strip_prefix("Error, decoded message length too large")?;
@@ -175,7 +178,10 @@ impl Drop for CallInProgress {
     fn drop(&mut self) {
         self.metrics.duration.record(self.started_at.elapsed());
         let code = match self.code {
-            Code::Ok => return self.metrics.succeeded.increment(1),
+            Code::Ok => {
+                self.metrics.succeeded.increment(1);
+                return;
+            }
             Code::Cancelled => "Canceled".to_owned(),
             code => format!("{code:?}"),
         };

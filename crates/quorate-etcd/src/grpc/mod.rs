@@ -146,7 +146,7 @@ pub fn router(node: Arc<Node>, settings: ServiceSettings, auth: &AuthSettings) -
 /// Implements all services.
 struct Services {
     node: Arc<Node>,
-    /// Has no restriction. The calls of clients use the store of their rights.
+    /// The unrestricted store. A call of a client uses the store in its `UserRights` instead.
     store: Store,
     settings: ServiceSettings,
     auth: Arc<Authenticator>,

@@ -33,8 +33,9 @@ pub(super) async fn start(
     if request.revision <= 0 {
         request.revision = convert::signed(first.header.revision.get());
     }
-    // This member has the revision now.
+    // This member has applied the revision, so the following pages need no quorum.
     request.serializable = true;
+
     let header = convert::header(first.header);
     let count = convert::signed(first.count);
     let last = pb::RangeResponse { header, count, ..pb::RangeResponse::default() };
@@ -43,6 +44,7 @@ pub(super) async fn start(
     let messages = stream::try_unfold(Some(pages), async |pages| {
         let Some(mut pages) = pages else { return Ok(None) };
         let response = pages.next_message().await?;
+        // Only the last message has a header.
         let pages = response.header.is_none().then_some(pages);
         Ok(Some((pb::RangeStreamResponse { range_response: Some(response) }, pages)))
     });
@@ -74,7 +76,7 @@ struct RangePages {
     unread: i64,
     /// The keys that were read and not sent.
     page: std::vec::IntoIter<KeyValue>,
-    /// The last message without its keys. `more` is that of the latest page.
+    /// The last message without its keys. Its field `more` comes from the latest page.
     last: pb::RangeResponse,
 }
 

@@ -64,8 +64,8 @@ impl Services {
         let state = (messages, self.budget.clone(), connection);
         let batches = stream::unfold(Some(state), |state| async move {
             let (mut messages, budget, connection) = state?;
-            let (batch, bytes, end) = next_batch(&mut messages).await;
-            // The box keeps the state of the wait out of idle streams.
+            let MessageBatch { messages: batch, bytes, end } = next_batch(&mut messages).await;
+            // The wait is boxed, so that it does not enlarge the future of an idle stream.
             let reservation =
                 Box::pin(budget.reserve(&connection, ResponseClass::Stream, bytes)).await;
             let state = end.is_none().then_some((messages, budget, connection));
@@ -113,8 +113,8 @@ pub(super) fn size_of_keys<'a>(kvs: impl IntoIterator<Item = &'a KeyValue>) -> u
 
 /// Returns the unary response that `convert` creates, for which the caller has reserved memory.
 ///
-/// A large one takes up to seconds, so another thread creates it. The threads of the runtime also
-/// carry the heartbeats of the members and the renewals of leases.
+/// Converting a large response can take seconds, so another thread does that. The threads of the
+/// runtime must stay free for the heartbeats of the members and the renewals of leases.
 pub(super) async fn convert_and_send<T: Message + Default + 'static>(
     reservation: Option<Reservation>,
     convert: impl FnOnce() -> Result<T, EtcdError> + Send + 'static,
@@ -142,28 +142,36 @@ fn send_reserved<T: Message + Default + 'static>(
     with_body(T::default(), stream::iter(frames).boxed())
 }
 
-/// Waits for a message, and adds those that are ready too, as long as the batch is small.
-///
-/// Returns the messages, their size, and the final status if the stream has ended.
-async fn next_batch<T: Message>(
-    messages: &mut MessageStream<T>,
-) -> (Vec<T>, usize, Option<Status>) {
-    let first = messages.next().await;
-    let mut batch = Vec::new();
+/// Messages of a stream that are encoded together.
+struct MessageBatch<T> {
+    messages: Vec<T>,
+    /// The encoded size of the messages, with their prefixes.
+    bytes: usize,
+    /// The final status, if the stream ends after these messages.
+    end: Option<Status>,
+}
+
+/// Waits for a message, and adds the messages that are ready too, as long as the batch is small.
+async fn next_batch<T: Message>(stream: &mut MessageStream<T>) -> MessageBatch<T> {
+    let mut item = stream.next().await;
+    let mut messages = Vec::new();
     let mut bytes = 0;
-    let mut next = Some(first);
-    while let Some(item) = next {
+    let end = loop {
         match item {
             Some(Ok(message)) => {
                 bytes += PREFIX_BYTES + message.encoded_len();
-                batch.push(message);
+                messages.push(message);
             }
-            Some(Err(status)) => return (batch, bytes, Some(status)),
-            None => return (batch, bytes, Some(Status::ok(""))),
+            Some(Err(status)) => break Some(status),
+            None => break Some(Status::ok("")),
         }
-        next = if bytes < MAX_EXEMPT_BYTES / 2 { messages.next().now_or_never() } else { None };
-    }
-    (batch, bytes, None)
+        if bytes >= MAX_EXEMPT_BYTES / 2 {
+            break None;
+        }
+        let Some(ready) = stream.next().now_or_never() else { break None };
+        item = ready;
+    };
+    MessageBatch { messages, bytes, end }
 }
 
 /// Encodes messages, and then the final status if there is one.
@@ -178,7 +186,8 @@ fn frames<T: Message>(
     };
     chunks(encoded, reservation).chain(end.into_iter().map(|status| {
         let mut trailers = HeaderMap::new();
-        // This fails only for a message that is no valid header value, and the code comes first.
+        // This fails only if the message is not a valid header value. The code is added before the
+        // message, so the client still gets the code.
         let _ = status.add_header(&mut trailers);
         Frame::trailers(trailers)
     }))
@@ -188,7 +197,10 @@ fn frames<T: Message>(
 fn chunks(mut rest: Bytes, reservation: Option<Reservation>) -> impl Iterator<Item = Frame<Bytes>> {
     let response = reservation.map(ResponseInFlight::start);
     std::iter::from_fn(move || {
-        let data = Some(rest.split_to(rest.len().min(CHUNK_BYTES))).filter(|it| !it.is_empty())?;
+        if rest.is_empty() {
+            return None;
+        }
+        let data = rest.split_to(rest.len().min(CHUNK_BYTES));
         Some(Frame::data(match response.clone() {
             Some(response) => Bytes::from_owner(ResponseChunk { data, response }),
             None => data,
@@ -206,7 +218,8 @@ pub(crate) fn encode<T: Message>(messages: &[T]) -> Result<Bytes, Status> {
         })
     });
     let lengths = lengths.collect::<Result<Vec<u32>, Status>>()?;
-    let mut buffer = Vec::with_capacity(lengths.iter().map(|it| PREFIX_BYTES + *it as usize).sum());
+    let total_bytes = lengths.iter().map(|&length| PREFIX_BYTES + length as usize).sum();
+    let mut buffer = Vec::with_capacity(total_bytes);
     for (message, length) in messages.iter().zip(lengths) {
         buffer.put_u8(0);
         buffer.put_u32(length);

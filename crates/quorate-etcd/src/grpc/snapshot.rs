@@ -94,7 +94,8 @@ fn write_snapshot(
     let digest = DigestWriter { digest: Context::new(&SHA256), out: chunks };
     let mut buffer = BufWriter::with_capacity(CHUNK_BYTES, digest);
     let written = content.write(reader.versions(), layout, &mut buffer);
-    // Dropping the buffer after an error would wait for the client again.
+    // Take the buffer apart before checking the result. Dropping it after an error would flush it,
+    // and so wait for the client again.
     let (DigestWriter { digest, mut out }, _) = buffer.into_parts();
     written?;
     out.write_all(digest.finish().as_ref())
@@ -143,10 +144,12 @@ impl Write for ChunkWriter {
         let remaining_bytes = self.remaining_bytes.checked_sub(chunk.len() as u64);
         let remaining_bytes = remaining_bytes.expect("the file has the size that was measured");
         self.remaining_bytes = remaining_bytes;
-        let header = self.header;
-        let blob = Bytes::copy_from_slice(chunk);
-        let version = super::CLUSTER_VERSION.to_owned();
-        let response = SnapshotResponse { header, remaining_bytes, blob, version };
+        let response = SnapshotResponse {
+            header: self.header,
+            remaining_bytes,
+            blob: Bytes::copy_from_slice(chunk),
+            version: super::CLUSTER_VERSION.to_owned(),
+        };
         let sent = self.runtime.block_on(self.sender.send_timeout(response, MAX_STALL));
         sent.map(|()| chunk.len()).map_err(|_| io::Error::other("the client has stopped reading"))
     }

@@ -36,13 +36,14 @@ impl Services {
         store: &Store,
         request: &pb::TxnRequest,
     ) -> Result<TxnResponse, EtcdError> {
-        let size = self.check_size(request);
+        let size_check = self.check_size(request);
         let mut contents = TxnContents::default();
         let parts = contents.convert(request, self.settings.max_txn_ops, MAX_DEPTH)?;
         if contents.is_write {
-            size?;
+            size_check?;
         }
         metrics::counter!("etcd_mvcc_txn_total").increment(1);
+
         if contents.has_put {
             let mut done = self.write_unless_alarm(store, parts.into_op()).await?;
             return match done.responses.pop() {
@@ -50,6 +51,7 @@ impl Services {
                 other => Err(unexpected_response(&other)),
             };
         }
+
         let mut txn = store.txn().when(parts.compares).then(parts.success).or_else(parts.failure);
         if !contents.is_write && contents.has_serializable_read && !contents.has_linearizable_read {
             txn = txn.serializable();
@@ -91,7 +93,10 @@ struct TxnContents {
 }
 
 impl TxnContents {
-    /// Converts a transaction. A nested one may have as many operations as the outer one has left.
+    /// Converts a transaction.
+    ///
+    /// As in etcd, a nested transaction is limited to `max_ops` minus the longest list of the
+    /// transaction around it.
     fn convert(
         &mut self,
         request: &pb::TxnRequest,
@@ -155,6 +160,7 @@ fn condition(compare: pb::Compare) -> Result<Compare, EtcdError> {
     let is_equality = matches!(operator, CompareResult::Equal | CompareResult::NotEqual);
     if number < 0 && !(target == CompareTarget::Lease && is_equality) {
         let holds = matches!(operator, CompareResult::Greater | CompareResult::NotEqual);
+        // Every version is less than `u64::MAX`, and no version is less than 0.
         return Ok(Compare::version(range).less_than(if holds { u64::MAX } else { 0 }));
     }
     macro_rules! compare {

@@ -54,9 +54,11 @@ impl Watch for Services {
             checked: None,
         });
         let changes = responses.caller.changes();
-        let responses = stream::try_unfold((responses, changes), |(mut own, mut changes)| async {
-            Ok(own.next(&mut changes).await?.map(|response| (response, (own, changes))))
-        });
+        let responses =
+            stream::try_unfold((responses, changes), |(mut responses, mut changes)| async {
+                let response = responses.next(&mut changes).await?;
+                Ok(response.map(|response| (response, (responses, changes))))
+            });
         Ok(self.send_stream(connection, guard.wrap(responses)))
     }
 }
@@ -68,12 +70,12 @@ struct WatchResponses {
     store: Store,
     settings: ServiceSettings,
     watchers: WatchSet,
-    /// Has each watcher whose end the stream has not reported.
+    /// The options of each watcher whose end the stream has not reported yet.
     options: BTreeMap<WatchId, WatcherOptions>,
-    /// The next responses. Clients expect no other response between the fragments of one.
+    /// The next responses. Clients expect the fragments of a response without others in between.
     queued: VecDeque<pb::WatchResponse>,
     caller: RpcCaller,
-    /// Rights that are known to allow all watchers.
+    /// The rights that all watchers were last checked against. The check repeats when they change.
     checked: Option<Arc<UserRights>>,
 }
 
@@ -105,7 +107,7 @@ impl WatchResponses {
             };
             self.end_refused_watchers().await?;
             match input {
-                // The box keeps the state of the check out of idle streams.
+                // The future is boxed, so that it does not enlarge the future of an idle stream.
                 WatchInput::Create(request) => Box::pin(self.create(*request)).await?,
                 WatchInput::Cancel(id) => self.end(id, pb::WatchResponse::default())?,
                 WatchInput::Update(update) => self.convert(update)?,
@@ -131,20 +133,23 @@ impl WatchResponses {
         for _ in 0..MAX_REQUESTS_PER_POLL {
             let Some(requests) = &mut self.requests else { return Ok(None) };
             let Poll::Ready(request) = requests.poll_next_unpin(context) else { return Ok(None) };
-            match request.transpose()?.map(|request| request.request_union) {
-                None => self.requests = None,
-                Some(Some(RequestUnion::CreateRequest(create))) => {
+            let Some(request) = request.transpose()? else {
+                self.requests = None;
+                continue;
+            };
+            match request.request_union {
+                Some(RequestUnion::CreateRequest(create)) => {
                     return Ok(Some(WatchInput::Create(Box::new(create))));
                 }
-                Some(Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }))) => {
+                Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
                     let id = WatchId::new(watch_id.cast_unsigned());
                     if self.options.contains_key(&id) {
                         return Ok(Some(WatchInput::Cancel(id)));
                     }
                 }
-                Some(Some(RequestUnion::ProgressRequest(_))) => self.watchers.request_progress(),
+                Some(RequestUnion::ProgressRequest(_)) => self.watchers.request_progress(),
                 // A request of a newer version of etcd.
-                Some(None) => {}
+                None => {}
             }
         }
         context.waker().wake_by_ref();
@@ -154,17 +159,27 @@ impl WatchResponses {
     /// Ends the watchers whose ranges the caller may no longer read.
     async fn end_refused_watchers(&mut self) -> Result<(), EtcdError> {
         let rights = match self.caller.rights().await {
-            Ok(rights) if self.checked.as_ref().is_some_and(|it| Arc::ptr_eq(it, &rights)) => {
+            Ok(rights)
+                if self.checked.as_ref().is_some_and(|checked| Arc::ptr_eq(checked, &rights)) =>
+            {
                 return Ok(());
             }
             Err(error) if !error.is_refusal() => return Err(error),
             rights => rights,
         };
-        let refusal = |(id, options): (&WatchId, &WatcherOptions)| match &rights {
-            Ok(rights) => rights.check_read(&options.range).err().map(|it| (*id, reason(&it))),
-            Err(error) => Some((*id, reason(error))),
-        };
-        for (id, cancel_reason) in self.options.iter().filter_map(refusal).collect::<Vec<_>>() {
+
+        let mut refused = Vec::new();
+        for (&id, options) in &self.options {
+            match &rights {
+                Ok(rights) => {
+                    if let Err(error) = rights.check_read(&options.range) {
+                        refused.push((id, reason(&error)));
+                    }
+                }
+                Err(error) => refused.push((id, reason(error))),
+            }
+        }
+        for (id, cancel_reason) in refused {
             self.end(id, pb::WatchResponse { cancel_reason, ..pb::WatchResponse::default() })?;
         }
         self.checked = rights.ok();
@@ -195,11 +210,13 @@ impl WatchResponses {
         if id.is_some_and(|id| self.options.contains_key(&id)) {
             return self.refuse(&EtcdError::DuplicateWatchId);
         }
-        // Other rights than `checked` can only be those of a newer policy.
+        // `checked` stays valid: if this check uses other rights, the policy has changed, and the
+        // next `end_refused_watchers` checks all watchers again.
         match self.caller.require(|rights| rights.check_read(&range)).await {
             Err(error) if error.is_refusal() => return self.refuse(&error),
             result => result?,
         }
+
         let mut watch = self
             .store
             .watch(range.clone())
@@ -219,6 +236,7 @@ impl WatchResponses {
         if request.progress_notify {
             watch = watch.progress_every(self.settings.progress_interval);
         }
+
         let id = self.watchers.add(watch)?;
         self.options.insert(id, WatcherOptions { range, accepts_fragments: request.fragment });
         let response = self.response(id.get().cast_signed(), self.watchers.created_revision(id))?;
@@ -293,7 +311,9 @@ impl WatchResponses {
     }
 }
 
-/// Returns the `cancel_reason` for an error. Clients compare that of a refusal with Go's text.
+/// Returns the `cancel_reason` for an error.
+///
+/// Clients compare the reason of a refusal with the text that gRPC for Go gives to the error.
 fn reason(error: &EtcdError) -> String {
     if error.is_refusal() {
         return format!("rpc error: code = {:?} desc = {}", error.code(), error.text());

@@ -7,7 +7,7 @@ use base64::prelude::BASE64_STANDARD;
 use prost_reflect::{Kind, MessageDescriptor};
 use serde_json::{Map, Number, Value};
 
-/// Above this number, a fraction or an exponent loses digits: 2^53.
+/// 2^53. A number with a fraction or an exponent is parsed as a float, which is exact below this.
 const MAX_EXACT_FLOAT: f64 = 9_007_199_254_740_992.0;
 
 /// Returns a message without unknown fields, in which each field has one name and a standard form.
@@ -50,7 +50,8 @@ fn normalize_value(value: Value, kind: &Kind) -> Result<Value, String> {
             Ok(text.replace(['\n', '\r'], "").into())
         }
         (Kind::Bytes, bytes @ Value::Array(_)) => {
-            let bytes: Vec<u8> = serde_json::from_value(bytes).map_err(|it| it.to_string())?;
+            let bytes: Vec<u8> =
+                serde_json::from_value(bytes).map_err(|error| error.to_string())?;
             Ok(BASE64_STANDARD.encode(bytes).into())
         }
         (_, value) => Ok(value),

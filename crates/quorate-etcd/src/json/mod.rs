@@ -3,6 +3,12 @@
 //! The gateway implements no call. It converts a request to gRPC, passes it to the services in this
 //! process, and converts their response. The conversion follows the descriptors of the `.proto`
 //! files, so a new call needs only a row in `ROUTES`.
+//!
+//! Everything around a call therefore exists once: the refusal by a member that is not ready, the
+//! limits, the alarm, the budget for responses and the metrics. Generated `serde` code with direct
+//! calls of the services would save one encoding in each direction, but would need thousands of
+//! generated lines and a second copy of the middleware. The cost is memory: while a large range is
+//! converted, it takes several times the bytes that it has reserved.
 
 mod dialects;
 mod request;
@@ -103,7 +109,7 @@ pub fn router(calls: Router, settings: ServiceSettings) -> Router {
     let pool = DescriptorPool::decode(DESCRIPTORS).expect("the descriptors are generated");
     let routes = ROUTES.iter().map(|&(name, path)| {
         let method = find_method(&pool, path).expect("each route names a call");
-        (name, (path, method))
+        (name, GatewayRoute { path, method })
     });
     let gateway = JsonGateway {
         calls,
@@ -125,11 +131,17 @@ fn find_method(pool: &DescriptorPool, path: &str) -> Option<MethodDescriptor> {
 
 struct JsonGateway {
     calls: Router,
-    routes: HashMap<&'static str, (&'static str, MethodDescriptor)>,
+    routes: HashMap<&'static str, GatewayRoute>,
     /// The limit of the text of one request.
     max_request_bytes: usize,
     /// Allows one large request at a time, because parsed JSON can be far larger than its text.
     parsing: Arc<Semaphore>,
+}
+
+/// The gRPC call behind one path of the gateway.
+struct GatewayRoute {
+    path: &'static str,
+    method: MethodDescriptor,
 }
 
 async fn handle(State(gateway): State<Arc<JsonGateway>>, request: Request) -> Response {
@@ -139,7 +151,7 @@ async fn handle(State(gateway): State<Arc<JsonGateway>>, request: Request) -> Re
 impl JsonGateway {
     async fn translate(&self, request: Request) -> Result<Response, Status> {
         let (head, body) = request.into_parts();
-        let (path, method) = self.route(&head)?;
+        let GatewayRoute { path, method } = self.route(&head)?;
         let deadline = deadline_of(&head.headers)?;
         let body = RequestBody::new(body, self.max_request_bytes);
         let requests = RequestReader::new(body, method.input(), Arc::clone(&self.parsing));
@@ -152,7 +164,7 @@ impl JsonGateway {
         response::unary(responses?).await
     }
 
-    fn route(&self, head: &Parts) -> Result<&(&'static str, MethodDescriptor), Status> {
+    fn route(&self, head: &Parts) -> Result<&GatewayRoute, Status> {
         let path = head.uri.path();
         let name = path.splitn(3, '/').nth(2).unwrap_or_default();
         match self.routes.get(name) {
@@ -182,7 +194,8 @@ fn grpc_request(head: Parts, body: Body) -> Request {
     let mut request = Request::new(body);
     // The extensions contain the share that the connection has of the budget for responses.
     *request.extensions_mut() = head.extensions;
-    // A browser also presents its certificate for the requests of foreign pages.
+    // A browser presents its certificate even when a foreign page makes the request, so such a
+    // request must not get the rights of the certificate.
     if head.headers.contains_key(ORIGIN) {
         request.extensions_mut().remove::<CertificateUser>();
     }
@@ -215,7 +228,8 @@ fn deadline_of(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
         unit.checked_mul(str::from_utf8(digits).ok()?.parse().ok()?)
     };
     let invalid = || format!("grpc-timeout is {value:?}: it must be a time such as 5S or 200m");
-    Ok(Instant::now().checked_add(parse().ok_or_else(|| Status::invalid_argument(invalid()))?))
+    let timeout = parse().ok_or_else(|| Status::invalid_argument(invalid()))?;
+    Ok(Instant::now().checked_add(timeout))
 }
 
 async fn within<T>(

@@ -54,9 +54,8 @@ impl RequestReader {
         let mut scan = ObjectScan::default();
         let mut scanned = 0;
         loop {
-            if let Some(last) =
-                self.body.buffer[scanned..].iter().position(|byte| scan.ends_at(*byte))
-            {
+            let last = self.body.buffer[scanned..].iter().position(|byte| scan.ends_at(*byte));
+            if let Some(last) = last {
                 return Ok(self.body.buffer.split_to(scanned + last + 1));
             }
             scanned = self.body.buffer.len();
@@ -98,7 +97,7 @@ fn to_grpc(text: &[u8], descriptor: MessageDescriptor) -> Result<Bytes, Status> 
     grpc::encode(&[message])
 }
 
-/// Finds the end of a JSON object without parsing it. One part of a body can end at any byte.
+/// Finds the end of a JSON object without parsing it. The object can arrive in any parts.
 #[derive(Default)]
 struct ObjectScan {
     depth: usize,
@@ -107,7 +106,7 @@ struct ObjectScan {
 }
 
 impl ObjectScan {
-    /// Takes the next byte, and returns whether it is the last one.
+    /// Takes the next byte, and returns whether it ends the object.
     fn ends_at(&mut self, byte: u8) -> bool {
         match byte {
             _ if self.is_escaped => self.is_escaped = false,

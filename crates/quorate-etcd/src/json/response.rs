@@ -17,9 +17,14 @@ use super::{MAX_INLINE_BYTES, within};
 use crate::grpc::{LocalCall, MessageParts, on_other_thread};
 
 /// The text before and after a message.
-type JsonWrapper = [&'static str; 2];
-const BARE: JsonWrapper = ["", ""];
-const RESULT: JsonWrapper = [r#"{"result":"#, "}\n"];
+#[derive(Clone, Copy)]
+struct JsonWrapper {
+    before: &'static str,
+    after: &'static str,
+}
+
+const BARE: JsonWrapper = JsonWrapper { before: "", after: "" };
+const RESULT: JsonWrapper = JsonWrapper { before: r#"{"result":"#, after: "}\n" };
 
 /// A larger message of a stream takes several chunks, so that a slow client shows progress.
 const MAX_CHUNK_BYTES: usize = 4 << 20;
@@ -47,20 +52,20 @@ impl ResponseReader {
 fn to_json(
     encoded: Bytes,
     descriptor: MessageDescriptor,
-    [before, after]: JsonWrapper,
+    wrapper: JsonWrapper,
 ) -> Result<Bytes, Status> {
     let message = DynamicMessage::decode(descriptor, encoded);
     let message = message.map_err(|error| Status::internal(error.to_string()))?;
     let options = SerializeOptions::new().use_proto_field_name(true);
-    let mut text = Vec::from(before);
+    let mut text = Vec::from(wrapper.before);
     let written = message.serialize_with_options(&mut Serializer::new(&mut text), &options);
     written.map_err(|error| Status::internal(error.to_string()))?;
-    text.extend(after.as_bytes());
+    text.extend(wrapper.after.as_bytes());
     text.shrink_to_fit();
     Ok(text.into())
 }
 
-/// JSON, and the bytes from which it was converted. These hold the budget until the JSON is sent.
+/// JSON text with the gRPC bytes that it came from, which hold the budget until the text is sent.
 struct JsonPart {
     text: Bytes,
     source: MessageParts,
@@ -101,7 +106,7 @@ pub(super) async fn unary(mut responses: ResponseReader) -> Result<Response, Sta
 
 /// Returns the messages of a stream. Some clients expect each in a chunk of its own.
 ///
-/// The response begins with the first message, because an error in its place sets the status.
+/// This waits for the first message, because an error instead of that message sets the HTTP status.
 pub(super) async fn stream(
     responses: Result<ResponseReader, Status>,
     deadline: Option<Instant>,
@@ -152,7 +157,7 @@ fn json_response(status: StatusCode, body: impl Into<Body>) -> Response {
     response
 }
 
-/// Source: the comments in `google/rpc/code.proto`.
+/// Returns the HTTP status for a gRPC code, as listed in `google/rpc/code.proto`.
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,

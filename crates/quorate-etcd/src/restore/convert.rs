@@ -24,7 +24,7 @@ pub(super) fn is_database(file: &Path) -> Result<bool> {
     Ok(database::is_database(&start))
 }
 
-/// Writes the data of the database `file` to a backup in `dir`. Returns it with its path.
+/// Writes the data of the database `file` to a backup in `dir`. Returns its path and its summary.
 pub(super) async fn convert(
     file: &Path,
     dir: &Path,
@@ -56,5 +56,5 @@ fn write_backup(source: &Path, target: &Path, options: ConvertOptions) -> Result
     })?;
     head.attributes.extend(reader.alarms.iter().map(|id| alarm_attribute(NodeId::new(*id))));
     let failed = |error: io::Error| quorate::Error::new(ErrorKind::Io, error.to_string());
-    Ok(Backup::write(target, &head, reader.versions()?.map(|it| it.map_err(failed)))?)
+    Ok(Backup::write(target, &head, reader.versions()?.map(|version| version.map_err(failed)))?)
 }

@@ -3,7 +3,7 @@
 //! Its files are renamed in place, because `member` and `wal-dir` can be mounted volumes:
 //!
 //! 1. Convert `snap/db` to a backup. A failure leaves the directory as it was.
-//! 2. Rename the log of etcd. While it has this name, all files of a node are incomplete.
+//! 2. Rename the log of etcd. While the renamed log exists, all files of a node are incomplete.
 //! 3. Remove such files, and create the member from the backup.
 //! 4. Rename `snap/db`, which completes the conversion. Remove the log of etcd.
 //!
@@ -62,7 +62,7 @@ pub(super) fn was_converted(member: &MemberSettings) -> bool {
 async fn convert_directory(member: &MemberSettings, paths: &MemberPaths) -> Result<()> {
     let database = paths.snap.join(DATABASE);
     let dir = paths.member.display();
-    // An etcd takes this lock too.
+    // etcd locks its database too, so this detects a running etcd.
     let lock =
         File::open(&database).with_context(|| format!("cannot read {}", database.display()))?;
     lock.try_lock().with_context(|| format!("another process uses {dir}: stop it first"))?;
@@ -78,12 +78,17 @@ async fn convert_directory(member: &MemberSettings, paths: &MemberPaths) -> Resu
     paths.begin_restore()?;
     let options = ConvertOptions { skips_digest: true, discards_auth: false };
     let converted = convert(&database, &paths.staging, options).await;
-    let (file, backup) = converted.inspect_err(|_| drop(paths.end_restore()))?;
+    if converted.is_err() {
+        // The error of the conversion is the one to report. The next start cleans up again.
+        let _ = paths.end_restore();
+    }
+    let (file, backup) = converted?;
     let renamed = log.with_file_name(RENAMED_SEGMENT);
     rename_file(log, &renamed)?;
     paths.remove_node()?;
     create_member(&restored, &file).await?;
     paths.end_restore()?;
+
     let kept = paths.snap.join(CONVERTED_DATABASE);
     rename_file(&database, &kept)?;
     remove_file(&renamed)?;
@@ -99,7 +104,7 @@ async fn convert_directory(member: &MemberSettings, paths: &MemberPaths) -> Resu
 /// Returns the segments of an etcd, which are named SEQUENCE-INDEX.wal.
 fn find_logs(paths: &MemberPaths) -> Result<Vec<PathBuf>> {
     let is_log = |name: &str| {
-        name == RENAMED_SEGMENT || name.strip_suffix(".wal").is_some_and(|it| it.contains('-'))
+        name == RENAMED_SEGMENT || name.strip_suffix(".wal").is_some_and(|stem| stem.contains('-'))
     };
     // The restore may have run without `wal-dir`.
     let logs = find_files(&paths.wal, is_log)?;
@@ -108,7 +113,7 @@ fn find_logs(paths: &MemberPaths) -> Result<Vec<PathBuf>> {
 
 /// Fails if files of this program are beside the database. Either may be the wanted data.
 fn check_no_node(paths: &MemberPaths) -> Result<()> {
-    let is_segment = |name: &str| name.strip_suffix(".wal").is_some_and(|it| !it.contains('-'));
+    let is_segment = |name: &str| name.strip_suffix(".wal").is_some_and(|stem| !stem.contains('-'));
     ensure!(
         !paths.has_member(),
         "{} contains both a member and snap/db of an etcd: remove snap/db to keep the member, or \
@@ -144,7 +149,9 @@ fn read_log<'a>(paths: &MemberPaths, logs: &'a [PathBuf]) -> Result<(&'a Path, V
     bail!("an etcd has used {dir}, and its log has another format: {REMEDY}")
 }
 
-/// Returns the settings of the restore. As in etcd, only the name is that of the start.
+/// Returns `member` with the members and the peer URLs that the restore has recorded.
+///
+/// As in etcd, the name of this member still comes from the current settings.
 fn restored_settings(member: &MemberSettings, listed: Vec<ListedMember>) -> Result<MemberSettings> {
     let mut initial_cluster = BTreeMap::new();
     for ListedMember { name, peer_urls, is_own } in listed {

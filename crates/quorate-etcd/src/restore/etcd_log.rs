@@ -1,6 +1,6 @@
 //! Reads the log that the restore of etcd writes, which is the only reliable list of the members.
 //!
-//! A record follows its length of 8 bytes, whose highest byte contains the length of the padding.
+//! Each record starts with 8 bytes for its length. The highest byte has the length of the padding.
 //! A restore writes one entry in term 1 for each member, and then the position of a snapshot. An
 //! etcd must elect a leader, in a later term, before it changes any data.
 
@@ -28,7 +28,8 @@ struct EtcdRecord {
     data: Vec<u8>,
 }
 
-/// The member of the metadata, the term of a state, or the index of a snapshot.
+/// The first field of a record: the member id in metadata, the term in a state, or the index in a
+/// snapshot.
 #[derive(Message)]
 struct FirstField {
     #[prost(uint64, tag = "1")]
@@ -68,19 +69,20 @@ pub(super) fn read_members(file: impl Read) -> Result<Option<Vec<ListedMember>>>
     let mut members = Vec::new();
     let mut has_snapshot = false;
     loop {
-        let place = move || format!("the record at byte {offset} is damaged");
-        let Some(record) = next_record(&bytes, &mut offset).with_context(place)? else { break };
-        let number = || FirstField::decode(&*record.data).map(|it| it.number).with_context(place);
+        let damaged = move || format!("the record at byte {offset} is damaged");
+        let Some(record) = next_record(&bytes, &mut offset).with_context(damaged)? else { break };
+        let number =
+            || FirstField::decode(&*record.data).map(|field| field.number).with_context(damaged);
         match record.kind {
             METADATA_RECORD => own_id = Some(number()?),
             STATE_RECORD if number()? > 1 => return Ok(None),
             SNAPSHOT_RECORD => has_snapshot |= number()? > 0,
             ENTRY_RECORD => {
-                let entry = EtcdEntry::decode(&*record.data).with_context(place)?;
+                let entry = EtcdEntry::decode(&*record.data).with_context(damaged)?;
                 if entry.term > 1 || has_snapshot {
                     return Ok(None);
                 }
-                members.push(decode_member(&entry.change, own_id).with_context(place)?);
+                members.push(decode_member(&entry.change, own_id).with_context(damaged)?);
             }
             _ => {}
         }
@@ -91,7 +93,8 @@ pub(super) fn read_members(file: impl Read) -> Result<Option<Vec<ListedMember>>>
 /// Returns the record at `offset`, and advances it. Zeros follow the last record.
 fn next_record(log: &[u8], offset: &mut usize) -> Result<Option<EtcdRecord>> {
     let rest = log.get(*offset..).unwrap_or_default();
-    let Some((length, rest)) = rest.split_first_chunk::<8>().filter(|(it, _)| **it != [0; 8])
+    let Some((length, rest)) =
+        rest.split_first_chunk::<8>().filter(|(length, _)| **length != [0; 8])
     else {
         ensure!(rest.iter().all(|byte| *byte == 0), "data follows the end of the log");
         return Ok(None);

@@ -35,7 +35,8 @@ impl BrowserAccess {
 
     /// Returns the routes with both checks.
     pub(super) fn protect(&self, routes: Router, has_tls: bool) -> Router {
-        // With TLS, the browser itself notices that the name of a page leads to another server.
+        // The list of hosts protects against DNS rebinding. With TLS, the browser detects that
+        // itself, because the certificate does not match the name.
         let hosts = self.hosts.clone().filter(|_| !has_tls);
         let access = Self { origins: self.origins.clone(), hosts };
         routes.layer(from_fn_with_state(Arc::new(access), check_request))
@@ -54,7 +55,8 @@ impl BrowserAccess {
     /// Returns the origin that may read the response.
     fn allowed_origin(&self, request: &Request) -> Option<HeaderValue> {
         let Some(origins) = &self.origins else { return Some(HeaderValue::from_static("*")) };
-        request.headers().get(ORIGIN).filter(|own| origins.iter().any(|it| *own == it)).cloned()
+        let origin = request.headers().get(ORIGIN)?;
+        origins.iter().any(|allowed| origin == allowed).then(|| origin.clone())
     }
 }
 

@@ -1,7 +1,8 @@
 //! Decides which calls the member accepts. Clients repeat a refused call on another member.
 //!
-//! The member cannot hide from clients as etcd does, by not completing the handshake of HTTP/2:
-//! `etcdctl snapshot save` must reach it. It refuses a call instead, before the node sees it.
+//! An etcd that is not ready hides from clients by not completing the handshake of HTTP/2. This
+//! member cannot do that, because `etcdctl snapshot save` must reach it. So it refuses a call
+//! instead, before the node sees the call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +56,7 @@ const MAX_READ_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ServicePhase {
-    /// The member is not ready yet, or heals. Its data may be old or missing, so it serves none.
+    /// The member is not ready yet, or heals. Its data may be old or missing, so it serves no keys.
     Starting,
     Serving,
     /// The member has lost the quorum. It refuses the calls that could only time out.
@@ -73,9 +74,11 @@ pub(crate) struct Availability {
 
 impl Availability {
     pub(super) fn new(node: Arc<Node>) -> Self {
-        let phase = watch::Sender::new(ServicePhase::Starting);
-        let calls = watch::Sender::new(());
-        Self { node, phase, calls }
+        Self {
+            node,
+            phase: watch::Sender::new(ServicePhase::Starting),
+            calls: watch::Sender::new(()),
+        }
     }
 
     /// Accepts all calls from now on.
@@ -128,7 +131,7 @@ impl Availability {
     /// Returns the request if the member accepts it.
     async fn accept(&self, mut request: Request) -> Option<Request> {
         let phase = *self.phase.borrow();
-        // A member can stop before it has caught up.
+        // Mark the request in `Stopping` too, because a member can stop before it has caught up.
         if matches!(phase, ServicePhase::Starting | ServicePhase::Stopping) {
             request.extensions_mut().insert(StartingMember);
         }
@@ -140,7 +143,8 @@ impl Availability {
                     || (BACKUP_CALLS.contains(&path) && self.node.status().store.keys > 0)
             }
             ServicePhase::CutOff => {
-                // A client that requires a leader expects the error of etcd.
+                // A call that requires a leader passes, because its client expects the error "no
+                // leader" from the services.
                 if QUORUM_SERVICES.iter().any(|service| path.starts_with(service))
                     && !BACKUP_CALLS.contains(&path)
                     && request.headers().get("hasleader").is_none_or(|value| value != "true")
@@ -162,12 +166,14 @@ pub(super) async fn filter_calls(
     next: Next,
 ) -> Response {
     let content_type = request.headers().get(header::CONTENT_TYPE);
-    let is_grpc = content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
+    let is_grpc =
+        content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     // With HTTP/1.1, a page in a browser could make a call, and avoid `host-whitelist`.
     if !is_grpc || request.version() != Version::HTTP_2 {
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     }
-    // The call counts before it reads the phase, so `drain` cannot miss an accepted one.
+
+    // Count the call before reading the phase, so that `drain` cannot miss an accepted call.
     let _call = availability.calls.subscribe();
     let is_waiting = WAITING_CALLS.contains(&request.uri().path());
     let Some(request) = availability.accept(request).await else {
@@ -176,14 +182,18 @@ pub(super) async fn filter_calls(
     if !is_waiting {
         return next.run(request).await;
     }
+
     // Dropping the call deletes its key while the node still runs. Otherwise the lease of the
     // client would get the lock later, without the knowledge of the client.
     let mut phase = availability.phase.subscribe();
-    let stop = async { phase.wait_for(|phase| *phase == ServicePhase::Stopping).await.map(drop) };
+    let stop = async {
+        // This fails only without the sender, which `availability` owns.
+        let _ = phase.wait_for(|phase| *phase == ServicePhase::Stopping).await;
+    };
     tokio::select! {
         biased;
         response = next.run(request) => response,
-        _ = stop => Status::unavailable("etcdserver: server stopped").into_http(),
+        () = stop => Status::unavailable("etcdserver: server stopped").into_http(),
     }
 }
 
@@ -191,11 +201,13 @@ pub(super) async fn filter_calls(
 async fn keep_if_serializable(request: Request) -> Option<Request> {
     let is_serializable: fn(&[u8]) -> bool = match request.uri().path() {
         "/etcdserverpb.KV/Range" | "/etcdserverpb.KV/RangeStream" => {
-            |it| RangeRequest::decode(it).is_ok_and(|it| it.serializable)
+            |bytes| RangeRequest::decode(bytes).is_ok_and(|range| range.serializable)
         }
-        "/etcdserverpb.KV/Txn" => |it| TxnRequest::decode(it).is_ok_and(|it| reads_locally(&it)),
+        "/etcdserverpb.KV/Txn" => {
+            |bytes| TxnRequest::decode(bytes).is_ok_and(|txn| reads_locally(&txn))
+        }
         "/etcdserverpb.Cluster/MemberList" => {
-            |it| MemberListRequest::decode(it).is_ok_and(|it| !it.linearizable)
+            |bytes| MemberListRequest::decode(bytes).is_ok_and(|list| !list.linearizable)
         }
         _ => return None,
     };

@@ -23,7 +23,7 @@ use tokio::time::{interval, timeout};
 use tower::ServiceExt;
 
 use super::authority::AuthorityRepair;
-use crate::settings::ConnectionSettings;
+use crate::settings::{ConnectionSettings, KeepAlive};
 
 /// The time in which a new connection must complete its TLS handshake, or send its first byte.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 /// The time in which a connection with HTTP/1.1 must send the headers of its next request.
 ///
-/// It is long, because a request that crosses the end of an idle connection fails.
+/// It is long, because a request fails if the client sends it just as the connection is closed.
 const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The most calls that a client can cancel before the server has seen them.
@@ -65,7 +65,7 @@ pub(crate) async fn accept(listener: &SocketListener) -> (Socket, SocketAddr) {
 /// The connections that several ports may have together.
 pub(super) struct ConnectionSlots {
     free: Arc<Semaphore>,
-    /// Keeps the clients with one common name from taking all of them.
+    /// Keeps the clients with one common name from taking all slots.
     names: ClientAdmission,
 }
 
@@ -97,14 +97,14 @@ impl HttpListener {
             .auto_date_header(false)
             .max_concurrent_streams(limits.max_streams)
             .max_pending_accept_reset_streams(MAX_EARLY_RESETS);
-        if let Some((interval, timeout)) = limits.keep_alive {
+        if let Some(KeepAlive { interval, timeout }) = limits.keep_alive {
             http.http2().keep_alive_interval(interval).keep_alive_timeout(timeout);
         }
         let has_certificate_users = limits.has_certificate_users;
         Self { http, tls, router, has_certificate_users, rejection_log: LogRateLimit::default() }
     }
 
-    /// Serves clients until `stop` changes. Each connection holds a clone of it until it ends.
+    /// Serves clients until `stop` changes. Each connection holds a clone of `stop` while open.
     ///
     /// Each connection also takes one of the `slots`, which several ports can share.
     pub(super) async fn run(
@@ -116,13 +116,15 @@ impl HttpListener {
         let shared = Arc::new(self);
         loop {
             let connection_stop = stop.clone();
-            // The slot comes second, so that an idle port holds none.
+            // Take the slot after accepting, so that an idle port holds no slot.
             let next = async { (accept(&listener).await, shared.take_slot(&slots.free).await) };
             let ((socket, remote), slot) = tokio::select! {
                 accepted = next => accepted,
                 _ = stop.changed() => return,
             };
-            // Separate tasks, so that a connection without TLS does not have the size of one with.
+
+            // The two cases spawn different futures, so that a connection without TLS does not take
+            // the memory for the state of TLS.
             let this = Arc::clone(&shared);
             let release = move |()| drop(slot);
             match shared.tls.clone() {
@@ -169,10 +171,11 @@ impl HttpListener {
         let handshake = Box::pin(async move {
             tls.accept(socket).await.map(|(stream, certificate)| (Box::new(stream), certificate))
         });
+
         let (error, rejected) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok((stream, certificate))) => {
                 let name = certificate.as_ref().and_then(PeerCertificate::common_name);
-                let name: Option<Arc<str>> = name.filter(|it| !it.is_empty()).map(Into::into);
+                let name: Option<Arc<str>> = name.filter(|name| !name.is_empty()).map(Into::into);
                 let user = name.clone().filter(|_| self.has_certificate_users).map(CertificateUser);
                 match name.as_deref().map(|name| slots.names.admit(name)).transpose() {
                     Ok(_admitted) => tokio::select! {
@@ -185,7 +188,9 @@ impl HttpListener {
             Ok(Err((error, socket))) => (error, Some(socket)),
             Err(elapsed) => (elapsed.into(), None),
         };
-        // Load balancers only check the port, and etcdctl exits before it has used all members.
+
+        // A client that just leaves is not worth a warning: load balancers only check the port, and
+        // etcdctl can exit during its handshakes with the other members.
         if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) {
             return;
         }

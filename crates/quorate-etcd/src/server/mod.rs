@@ -67,7 +67,7 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     }
     let peer_tls = crate::tls::for_peers(&settings)?;
     let binder = SocketBinder::new(settings.reuses_port);
-    // A port that is in use fails the start before the member takes part in anything.
+    // Bind first, so that a port that is in use fails the start before the node opens.
     let listeners = PortPurpose::of_urls(&settings)
         .map(|(purpose, url)| Ok((purpose, url, binder.bind(url)?)))
         .collect::<Result<Vec<_>>>()?;
@@ -80,9 +80,8 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     let stop = watch::Sender::new(());
     let election_timeout = settings.service.election_timeout;
     let routes = MemberRoutes::new(&node, &settings, recorder, &availability);
-    let [client_slots, metrics_slots] =
-        [process::max_client_connections(), MAX_METRICS_CONNECTIONS]
-            .map(|slots| Arc::new(ConnectionSlots::new(slots)));
+    let client_slots = Arc::new(ConnectionSlots::new(process::max_client_connections()));
+    let metrics_slots = Arc::new(ConnectionSlots::new(MAX_METRICS_CONNECTIONS));
     for (purpose, url, socket) in listeners {
         let is_for_clients = purpose != PortPurpose::Metrics;
         let slots = Arc::clone(if is_for_clients { &client_slots } else { &metrics_slots });
@@ -108,7 +107,9 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
         never = Box::pin(complete_moves(&node, &settings, peer_tls.as_ref())) => match never {},
         never = Box::pin(serve(&node, &settings, &availability)) => match never {},
     };
-    // This closes the ports, and tells clients to send no more calls. Earlier ones still arrive.
+
+    // This closes the ports, and tells clients to send no more calls. The calls that they have
+    // already sent still arrive. The shutdown continues even if one of the waits times out.
     stop.send_replace(());
     let _ = timeout(CLIENT_TIMEOUT, stop.closed()).await;
     let _ = timeout(DRAIN_TIMEOUT, availability.drain()).await;
@@ -129,7 +130,8 @@ async fn serve(node: &Node, settings: &ServerSettings, availability: &Availabili
     loop {
         let id = announce(node, settings).await;
         availability.start();
-        if std::mem::take(&mut is_first) {
+        if is_first {
+            is_first = false;
             process::notify_ready();
         }
         tracing::info!("ready to serve client requests");
@@ -137,7 +139,7 @@ async fn serve(node: &Node, settings: &ServerSettings, availability: &Availabili
     }
 }
 
-/// Waits until the member is ready, and publishes its URLs. Returns the id that has them.
+/// Waits until the member is ready, and publishes its URLs. Returns the id of the member.
 async fn announce(node: &Node, settings: &ServerSettings) -> NodeId {
     let urls: Vec<String> = settings.advertised_client_urls.iter().map(Url::to_string).collect();
     let mut retries = interval(RETRY_INTERVAL);
@@ -147,7 +149,8 @@ async fn announce(node: &Node, settings: &ServerSettings) -> NodeId {
             node.wait_ready(READY_TIMEOUT).await?;
             let id = node.id();
             crate::restore::report_outcome(node, &settings.member.member_dir()).await?;
-            grpc::publish_client_urls(node, &urls).await.map(|()| id)
+            grpc::publish_client_urls(node, &urls).await?;
+            Ok::<_, quorate::Error>(id)
         };
         match attempt.await {
             Ok(id) => return id,

@@ -1,7 +1,20 @@
 //! Completes `etcdctl member update`: removes the former peer URLs of a member that has moved.
 //!
 //! An update keeps the former URLs in the address, so a wrong URL cannot cut a member off. Every
-//! member tries the new URLs of the others. The first one that reaches a member there removes them.
+//! member tries the new URLs of the others. The first member that gets an answer at the new URLs
+//! removes the former URLs.
+//!
+//! The guides of etcd update a member before they restart it, so `Members::set_address`, which
+//! first tries the new address, does not fit. etcd survives the time between both steps because it
+//! uses each open connection in both directions. A connection of `quorate-tcp` has one direction,
+//! so with only the new URLs, one typing error would stop a cluster of two members, and correcting
+//! it needs a quorum. Another member does the check, because a member would also reach itself at
+//! `localhost`.
+//!
+//! The scheme of a peer URL decides whether its connections use TLS. A member that listens with TLS
+//! accepts plain text while its own address has an `http` or `unix` URL, including a former one.
+//! The sender of plain text can claim to be any member, so a cluster is as open as its last member
+//! with such a URL.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -32,7 +45,7 @@ pub(super) async fn complete_moves(
 ) -> Infallible {
     let mut ticks = interval(settings.service.election_timeout);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // A check remembers the results of slow lookups, so it lasts as long as the address.
+    // A check is kept until the address changes, because it remembers the results of slow lookups.
     let mut moves = BTreeMap::<(NodeId, String), PendingMove>::new();
     loop {
         ticks.tick().await;
@@ -65,11 +78,13 @@ impl PendingMove {
     async fn try_to_complete(&self, node: &Node) {
         let MemberInfo { id, name: peer, address, .. } = &self.member;
         let urls = advertised_peer_urls(address);
-        // The only member has no other one that it could lose.
+        // A member completes its own move only if it is alone. It then needs no check, because no
+        // other member has to reach it.
         if *id != node.id()
             && let Err(reason) = self.check.run(node.status().cluster, node.id()).await
         {
-            if !self.is_logged.swap(true, Ordering::Relaxed) {
+            let was_logged = self.is_logged.swap(true, Ordering::Relaxed);
+            if !was_logged {
                 tracing::warn!(
                     peer, urls, %reason,
                     "a member does not answer at its new peer URLs yet: its former ones stay in use"

@@ -19,7 +19,7 @@ use crate::settings::{ServerSettings, Url};
 
 /// For how many election timeouts a sole founder waits for a probe of an existing cluster.
 ///
-/// The members notice its silence after one timeout, and then probe it twice in each.
+/// The other members notice its silence after one timeout, and then probe it twice per timeout.
 const LISTEN_TIMEOUTS: u32 = 2;
 
 /// With short timeouts, the wait must still allow for a connection on a busy machine.
@@ -71,13 +71,14 @@ async fn open_with_data(
 ) -> Result<Option<Node>> {
     let member = &settings.member;
     let initial = || settings.initial_address().map(|address| config.clone().address(address));
-    // The start after a restore is the first one.
+    // The first start after a restore uses `initial-advertise-peer-urls`, like any first start.
     let moves = mark.is_some() || settings.forces_address;
     let first = initial().filter(|_| moves).unwrap_or_else(|| config.clone());
     let node = open(first).await.map_err(|error| add_healing_advice(error, settings))?;
     if let Some(mark) = mark {
         mark.check_members(&node, member).await?;
     }
+
     let status = node.status();
     let is_empty = status.state == MemberState::Searching;
     if !is_empty && status.raft.applied.get() > 0 {
@@ -86,6 +87,7 @@ async fn open_with_data(
         }
         return Ok(Some(node));
     }
+
     // The directory records no address: it is damaged, or the member has stopped while it founded
     // or joined the cluster.
     let initial = initial().filter(|_| !is_empty);
@@ -149,11 +151,11 @@ fn bind_transport(
 ) -> Result<TcpTransport> {
     ensure!(!settings.peer_urls.is_empty(), "listen-peer-urls is empty: it needs a URL");
     let is_in_use = |error: &anyhow::Error| {
-        error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == ErrorKind::AddrInUse)
+        error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == ErrorKind::AddrInUse)
     };
     let listen = |url: &Url| {
         let socket = match binder.bind(url) {
-            // This lets a trial run on the same machine as an etcd.
+            // Take any free port, so that a user can try this program beside a running etcd.
             Err(error) if settings.is_standalone && is_in_use(&error) => {
                 tracing::warn!(%url, "the peer URL is in use: set listen-peer-urls to add members");
                 binder.bind(&Url { port: 0, ..url.clone() })

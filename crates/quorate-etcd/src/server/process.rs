@@ -45,12 +45,12 @@ pub(crate) fn raise_file_limit() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// Returns how many connections the clients may have. The others wait until one of these ends.
+/// Returns how many connections the clients may have. Further connections wait.
 ///
 /// The rest of the limit of open files is for the log, snapshots, other members and monitoring.
 pub(crate) fn max_client_connections() -> usize {
     const RESERVED_FILES: u32 = 256;
-    let files = getrlimit(Resource::Nofile).current.and_then(|it| u32::try_from(it).ok());
+    let files = getrlimit(Resource::Nofile).current.and_then(|limit| u32::try_from(limit).ok());
     let files = files.unwrap_or(u32::MAX).min(1 << 24);
     (files - RESERVED_FILES.min(files / 2)) as usize
 }

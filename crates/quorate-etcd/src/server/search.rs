@@ -1,4 +1,4 @@
-//! Accompanies a node that has no data yet, while it looks for its cluster.
+//! Monitors a node without data while it looks for its cluster: logs hints, founds, or gives up.
 
 use anyhow::{Result, bail};
 use quorate::Node;
@@ -13,15 +13,16 @@ const HINT_TIMEOUTS: usize = 3;
 /// After this many election timeouts, a member that cannot join its cluster fails.
 const JOIN_TIMEOUTS: usize = 60;
 
-/// The starts of the obstacles of a node that has heard of no cluster, and of one that a leader
-/// refuses. The status has no other sign of this, so the tests of the program check both texts.
+/// The prefixes of `Status::obstacle` for a node that has heard of no cluster, and for a node that
+/// a leader refuses. The status has no other sign of this, so the tests check both texts.
 const WAITING_OBSTACLE: &str = "a new cluster needs";
 const REFUSED_OBSTACLE: &str = "the leader of cluster";
 
 /// Waits until the node has founded or joined a cluster. Fails if it cannot join a running one.
 pub(super) async fn wait_for_cluster(node: &Node, settings: &ServerSettings) -> Result<()> {
     let member = &settings.member;
-    // The members take turns, because all but one of several founders must discard their clusters.
+    // With `found-with-majority`, the members take turns to found the cluster, ordered by name.
+    // If several founded at once, all but one would have to discard their clusters.
     let turn = 1 + member.initial_cluster.keys().filter(|name| **name < member.name).count();
     let mut ticks = interval(settings.service.election_timeout);
     for timeouts in 0.. {

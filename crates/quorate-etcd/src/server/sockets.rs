@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, UnixListener};
 
 use crate::settings::Url;
 
-/// The queue of new connections. All clients of a failed member connect at the same moment.
+/// The length of the accept queue. All clients of a failed member connect at the same moment.
 const BACKLOG: i32 = 4_096;
 
 /// The time between the TCP probes of a silent connection, as in etcd.
@@ -24,8 +24,14 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Creates listeners. Dropping it removes their socket files.
 pub(crate) struct SocketBinder {
     reuses_port: bool,
-    /// The socket files with their inodes, because another process may replace a file.
-    files: Mutex<Vec<(PathBuf, u64)>>,
+    /// The socket files that this binder has created.
+    files: Mutex<Vec<SocketFile>>,
+}
+
+struct SocketFile {
+    path: PathBuf,
+    /// Reveals whether another process has replaced the file.
+    inode: u64,
 }
 
 impl SocketBinder {
@@ -65,7 +71,8 @@ impl SocketBinder {
         if self.reuses_port {
             socket.set_reuse_port(true)?;
         }
-        // Connections inherit this. Nothing else ends the idle HTTP/1.1 watch of a vanished host.
+        // Accepted connections inherit the probes. Without them, an idle watch over HTTP/1.1 would
+        // stay open forever after its host has vanished.
         let probes = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL);
         socket.set_tcp_keepalive(&probes.with_interval(KEEPALIVE_INTERVAL))?;
         socket.set_nonblocking(true)?;
@@ -77,17 +84,18 @@ impl SocketBinder {
     fn bind_file(&self, path: &Path) -> io::Result<UnixListener> {
         remove_stale_socket(path)?;
         let listener = UnixListener::bind(path)?;
-        self.files.lock().push((path.to_owned(), fs::symlink_metadata(path)?.ino()));
+        let inode = fs::symlink_metadata(path)?.ino();
+        self.files.lock().push(SocketFile { path: path.to_owned(), inode });
         Ok(listener)
     }
 }
 
 impl Drop for SocketBinder {
     fn drop(&mut self) {
-        for (path, inode) in self.files.get_mut() {
+        for SocketFile { path, inode } in self.files.get_mut() {
             if fs::symlink_metadata(&path).is_ok_and(|file| file.ino() == *inode) {
                 // If this fails, the next start removes the file.
-                drop(fs::remove_file(path));
+                let _ = fs::remove_file(path);
             }
         }
     }
@@ -105,7 +113,7 @@ fn remove_stale_socket(path: &Path) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     match socket.connect(&SockAddr::unix(path)?) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
-        // Binding fails, and reports that the address is in use.
+        // A process may still listen. The following `bind` reports that the address is in use.
         _ => Ok(()),
     }
 }

@@ -17,7 +17,7 @@ const JWT_OPTIONS: [&str; 4] = ["sign-method", "priv-key", "pub-key", "ttl"];
 pub(super) fn auth_settings(values: &SettingValues) -> Result<AuthSettings> {
     let mut bcrypt_cost = values.number("bcrypt-cost")?;
     if !(4..=31).contains(&bcrypt_cost) {
-        // etcd starts too.
+        // This is only a warning, because etcd also starts with an invalid cost.
         tracing::warn!("bcrypt-cost is {bcrypt_cost}, which is not 4 to 31: using {DEFAULT_COST}");
         bcrypt_cost = DEFAULT_COST;
     }

@@ -31,8 +31,8 @@ pub(crate) fn parse(args: impl IntoIterator<Item = String>) -> Result<ArgMatches
 
 /// Removes the flag that `clap` suggests, unless the given flag is a typo of it.
 fn without_distant_suggestion(mut error: Error) -> Error {
-    let [given, suggested] = [ContextKind::InvalidArg, ContextKind::SuggestedArg]
-        .map(|kind| error.get(kind).map(ToString::to_string));
+    let given = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    let suggested = error.get(ContextKind::SuggestedArg).map(ToString::to_string);
     if given.zip(suggested).is_some_and(|(given, suggested)| !is_typo(&given, &suggested)) {
         error.remove(ContextKind::SuggestedArg);
         error.remove(ContextKind::Usage);

@@ -70,7 +70,7 @@ impl MemberSettings {
         }
     }
 
-    /// Returns the addresses of the other members, with or without their URLs for plain text.
+    /// Returns the addresses of the other members, with plain-text URLs only if `allows_plain`.
     pub(super) fn seeds(&self, allows_plain: bool) -> impl Iterator<Item = String> {
         let others = self.initial_cluster.iter().filter(|(name, _)| **name != self.name);
         let addresses = others.map(move |(_, urls)| {
@@ -101,8 +101,9 @@ impl MemberSettings {
              initial-cluster"
         );
         let mut seen = BTreeSet::new();
-        if let Some(url) = self.initial_cluster.values().flatten().find(|url| !seen.insert(*url)) {
-            bail!("initial-cluster contains {url} twice: give each member its own URLs");
+        for url in self.initial_cluster.values().flatten() {
+            let is_new = seen.insert(url);
+            ensure!(is_new, "initial-cluster contains {url} twice: give each member its own URLs");
         }
         Ok(listed)
     }

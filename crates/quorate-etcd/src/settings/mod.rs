@@ -1,4 +1,10 @@
 //! Turns the settings of etcd into those of quorate and of this program.
+//!
+//! The program accepts what etcd accepts, so that existing images and scripts start. Unknown names
+//! cause a warning (`unknown.rs`), and a limit above what a node can do is lowered with a warning.
+//! The exception is a setting that only seems to protect: a required certificate, a revocation list
+//! or an allowed name that nothing would enforce is an error, although etcd starts with it
+//! (`tls.rs`).
 
 mod auth;
 pub(crate) mod command_line;
@@ -41,7 +47,7 @@ const MAX_TXN_OPS: usize = 10_000 - EXTRA_TXN_OPS;
 /// The most snapshots that a node can keep.
 const MAX_SNAPSHOTS: usize = 100;
 
-/// In etcd, a member that was added can start at any later time.
+/// Ten years, because in etcd a member that was added can start at any later time.
 const INVITATION_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 
 /// The `cluster_token` that matches every other one. `etcdctl member add` prints no token.
@@ -86,10 +92,19 @@ pub(crate) struct ServerSettings {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConnectionSettings {
     pub(crate) max_streams: u32,
-    /// The time between pings, and the time for a response. `None` if there are no pings.
-    pub(crate) keep_alive: Option<(Duration, Duration)>,
+    /// `None` if the member sends no pings.
+    pub(crate) keep_alive: Option<KeepAlive>,
     /// Whether the common name of a certificate is the user of the calls without a token.
     pub(crate) has_certificate_users: bool,
+}
+
+/// The HTTP/2 pings with which a member detects a client that has vanished.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KeepAlive {
+    /// The time between pings.
+    pub(crate) interval: Duration,
+    /// The time in which the client must respond to a ping.
+    pub(crate) timeout: Duration,
 }
 
 impl ServerSettings {
@@ -109,6 +124,7 @@ impl ServerSettings {
         };
         let config = with_history(with_limits(member.config(), values, &service)?, values)?;
         config.validate()?;
+
         let interval = values.duration("grpc-keepalive-interval")?;
         let timeout = values.duration("grpc-keepalive-timeout")?;
         let peer_settings = ["listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster"];
@@ -122,6 +138,7 @@ impl ServerSettings {
             values.is_set("initial-advertise-peer-urls") || !values.is_true("force-peer-urls"),
             "force-peer-urls is true: initial-advertise-peer-urls must be set too"
         );
+
         let client_urls = values.urls("listen-client-urls")?;
         let advertised = values.urls("advertise-client-urls")?;
         let default = values.default_of("advertise-client-urls");
@@ -143,7 +160,8 @@ impl ServerSettings {
                     0 => u32::MAX,
                     streams => streams,
                 },
-                keep_alive: (!interval.min(timeout).is_zero()).then_some((interval, timeout)),
+                keep_alive: (!interval.is_zero() && !timeout.is_zero())
+                    .then_some(KeepAlive { interval, timeout }),
                 has_certificate_users: values.is_true("client-cert-auth"),
             },
             has_json_gateway: values.is_true("enable-grpc-gateway"),
@@ -173,7 +191,8 @@ impl ServerSettings {
                 || !self.member.peer_urls.iter().any(|url| url.is_https),
             "initial-advertise-peer-urls is https: listen-peer-urls must be https too"
         );
-        // Only a running cluster needs certificates without https URLs, for its change to TLS.
+        // A restriction without an https URL protects nothing. It is allowed only for a member that
+        // joins a running cluster, which may be changing to TLS.
         let mut urls = self.member.initial_cluster.values().flatten().chain(&self.peer_urls);
         if let Some(name) = &self.peer_tls.restriction {
             ensure!(
@@ -192,7 +211,7 @@ impl ServerSettings {
         !self.joins && !self.member.has_others() && !self.is_standalone
     }
 
-    /// Returns the configuration for a directory with data. `token` is that of its first start.
+    /// Returns the configuration for a directory with data. `token` is from its first start.
     ///
     /// The member keeps the address that the cluster has recorded.
     pub(crate) fn config_with_data(&self, token: Option<&str>) -> Config {

@@ -2,6 +2,10 @@
 //!
 //! Only `found-with-majority`, `force-peer-urls` and the settings of the history files are not
 //! settings of etcd. `client-cert-allowed-cn` is one only in the YAML file.
+//!
+//! The flags of `clap` are built from this table, and the `ETCD_*` variables and the YAML file are
+//! read with it. A derived struct would be a second list, and `clap` lacks the rules of etcd: the
+//! YAML file replaces all flags and variables, and an unknown variable is reported.
 
 use quorate_etcd::v2;
 
@@ -27,7 +31,7 @@ pub(crate) enum Support {
     Refused(&'static str),
 }
 
-/// The settings without which a member starts, and is less protected.
+/// The protections: a member starts without these settings, but is then less protected.
 pub(super) const PROTECTIONS: [&str; 14] = [
     "trusted-ca-file",
     "client-cert-auth",
@@ -265,7 +269,7 @@ pub(crate) const RESTORE: &[Setting] = &[
 
 /// Finds a flag of any command.
 pub(super) fn find_flag(name: &str) -> Option<&'static Setting> {
-    [SERVER, GATEWAY, RESTORE].into_iter().flatten().find(|it| it.name == name)
+    [SERVER, GATEWAY, RESTORE].into_iter().flatten().find(|setting| setting.name == name)
 }
 
 /// Returns the name that a setting has in the tables.

@@ -8,7 +8,8 @@ use super::*;
 fn read(flags: &str, environment: &[(&str, &str)]) -> Result<SettingValues> {
     let args = ["quorate-etcd"].into_iter().chain(flags.split_whitespace());
     let flags = command_line::parse(args.map(Into::into))?;
-    let environment: Vec<_> = environment.iter().map(|it| (it.0.into(), it.1.into())).collect();
+    let environment: Vec<_> =
+        environment.iter().map(|&(name, value)| (name.into(), value.into())).collect();
     SettingValues::of_server(&flags, &environment)
 }
 
@@ -40,7 +41,10 @@ fn assert_config(flags: &str, expected: &[&str]) {
 #[test]
 fn no_command_has_a_setting_twice() {
     for table in [SERVER, GATEWAY, RESTORE] {
-        assert_eq!(table.iter().map(|it| it.name).collect::<BTreeSet<_>>().len(), table.len());
+        assert_eq!(
+            table.iter().map(|setting| setting.name).collect::<BTreeSet<_>>().len(),
+            table.len()
+        );
     }
 }
 
@@ -186,7 +190,10 @@ fn a_limit_above_that_of_a_node_is_lowered() {
 fn the_names_of_other_versions_of_etcd_are_known() {
     let yaml = "client-transport-security: {ca-file: a}\npeer-transport-security: {ca-file: b}";
     let values = read_yaml(yaml, "").unwrap();
-    assert_eq!(["trusted-ca-file", "peer-trusted-ca-file"].map(|it| values.text(it)), ["a", "b"]);
+    assert_eq!(
+        ["trusted-ca-file", "peer-trusted-ca-file"].map(|name| values.text(name)),
+        ["a", "b"]
+    );
     read("--experimental-snapshot-catch-up-entries 1", &[]).unwrap();
     read("-v -vv --snapshot --peer-election-timeout=500", &[]).unwrap();
 }

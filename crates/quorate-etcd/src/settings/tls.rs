@@ -46,15 +46,19 @@ impl TlsSettings {
         Ok(settings)
     }
 
-    /// Reads the settings of one side. Some have the name of the side also for clients.
+    /// Reads the settings for clients or for peers.
+    ///
+    /// Most names start with `prefix`, which is empty for clients. The others start with `side`.
     fn new(values: &SettingValues, prefix: &str, side: &str) -> Result<Self> {
         let auth = format!("{prefix}client-cert-auth");
-        let [revocations, common_names, hosts] =
-            ["crl-file", "cert-allowed-cn", "cert-allowed-hostname"].map(|it| [side, it].concat());
+        let revocations = format!("{side}crl-file");
+        let common_names = format!("{side}cert-allowed-cn");
+        let hosts = format!("{side}cert-allowed-hostname");
         let restrictions = [&auth, &revocations, &common_names, &hosts];
         let restriction = restrictions.into_iter().find(|name| values.is_changed(name)).cloned();
         let authorities = values.path(&format!("{prefix}trusted-ca-file"));
-        // etcd would accept the certificates of all public authorities, or check nothing.
+        // Fail where etcd would accept the certificates of all public authorities, or check
+        // nothing.
         if let (Some(name), None) = (&restriction, &authorities) {
             bail!("{name} is set: {prefix}trusted-ca-file must be set too");
         }
@@ -92,14 +96,15 @@ fn identity(values: &SettingValues, prefix: &str) -> Result<Option<(PathBuf, Pat
 
 /// Returns the suites of `cipher-suites` that belong to the allowed versions of TLS.
 ///
-/// In Go, the list has no effect on TLS 1.3. Here it has one only if it names a suite of TLS 1.3.
+/// In Go, the list has no effect on TLS 1.3. Here it has an effect if it names a suite of TLS 1.3.
 fn cipher_suites(values: &SettingValues) -> Result<Vec<SupportedCipherSuite>> {
     let version = |name| values.choice(name, &["TLS1.2", "TLS1.3"]);
     let min = version("tls-min-version")?;
     let max = version("tls-max-version")?;
     ensure!(min <= max, "tls-min-version is {min}: it must be at most tls-max-version, {max}");
-    let is_listed =
-        |suite: &SupportedCipherSuite| values.list("cipher-suites").any(|it| is_named(suite, it));
+    let is_listed = |suite: &SupportedCipherSuite| {
+        values.list("cipher-suites").any(|name| is_named(suite, name))
+    };
     let mut suites = DEFAULT_CIPHER_SUITES.to_vec();
     let allows_version = |suite: &SupportedCipherSuite| {
         (min..=max).contains(&if suite.tls13().is_some() { "TLS1.3" } else { "TLS1.2" })

@@ -1,4 +1,4 @@
-//! Decides what a name means that is no setting.
+//! Recognizes unknown names that are misspelled settings.
 //!
 //! Like etcd, a member starts despite unknown variables and YAML keys: images and scripts export
 //! dozens with the prefix `ETCD_`. Only a near miss of a protection is an error.
@@ -7,13 +7,18 @@ use std::collections::BTreeSet;
 
 use super::table::{PROTECTIONS, SERVER, Support};
 
-/// A name can have one wrong letter for this many letters. `crl` and `crt` are different words.
+/// A misspelled name may have one wrong letter per this many letters.
+///
+/// Short names must match exactly, because `crl` and `crt` are different words.
 const LETTERS_PER_TYPO: usize = 8;
 
 /// Returns the supported setting of which `name` is a misspelling, if there is exactly one.
 pub(super) fn misspelled_setting(name: &str) -> Option<&'static str> {
     let mut similar = SERVER.iter().filter(|setting| is_typo(name, setting.name));
-    let setting = similar.next().filter(|_| similar.next().is_none())?;
+    let setting = similar.next()?;
+    if similar.next().is_some() {
+        return None;
+    }
     matches!(setting.support, Support::Supported(_)).then_some(setting.name)
 }
 

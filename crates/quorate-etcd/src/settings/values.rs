@@ -45,8 +45,11 @@ impl SettingValues {
             values.warnings.push(format!("ignored --{name}: config-file replaces all flags"));
         }
         let is_ignored = |name: &str| name.starts_with("ETCD_") && name != "ETCD_CONFIG_FILE";
-        let names: Vec<_> =
-            environment.iter().map(|it| &*it.0).filter(|it| is_ignored(it)).collect();
+        let names: Vec<_> = environment
+            .iter()
+            .map(|(name, _)| name.as_str())
+            .filter(|name| is_ignored(name))
+            .collect();
         if !names.is_empty() {
             let names = names.join(", ");
             values.warnings.push(format!("ignored {names}: config-file replaces all variables"));
@@ -93,8 +96,8 @@ impl SettingValues {
             };
             let earlier = self.values.get(setting.name).cloned();
             self.set(setting, value)?;
-            // The units for etcd 3.3 pass variables as flags too, and a flag wins.
-            let Some(earlier) = earlier.filter(|it| it != self.text(setting.name)) else {
+            // The systemd units for etcd 3.3 pass variables as flags too, and a flag wins.
+            let Some(earlier) = earlier.filter(|earlier| earlier != self.text(setting.name)) else {
                 continue;
             };
             let conflict = format!("another flag or variable gives {} another value", setting.name);
@@ -119,7 +122,8 @@ impl SettingValues {
             };
             // A comma would split one allowed name into two.
             let items = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
-            let has_comma = items.iter().any(|it| it.as_str().is_some_and(|it| it.contains(',')));
+            let has_comma =
+                items.iter().any(|item| item.as_str().is_some_and(|text| text.contains(',')));
             ensure!(
                 !has_comma || !name.contains("cert-allowed-"),
                 "{path} is {value}: a name must not contain a comma"
@@ -140,8 +144,9 @@ impl SettingValues {
     ) -> Result<()> {
         let mut names = Vec::new();
         for UnknownName { written, name, is_off } in unknown {
-            if let Some(meant) =
-                missed_protection(name).filter(|it| !is_off && !self.is_changed(it))
+            if let Some(meant) = missed_protection(name)
+                && !is_off
+                && !self.is_changed(meant)
             {
                 let meant = spell(meant);
                 bail!("{written} is unknown, and would protect nothing: set {meant}, or remove it");
@@ -255,7 +260,7 @@ impl SettingValues {
     pub(crate) fn duration(&self, name: &str) -> Result<Duration> {
         let text = self.text(name);
         // Timers add the duration to the current time, which must not overflow.
-        let duration = parse_duration(text).filter(|it| it.as_secs() < 1 << 32);
+        let duration = parse_duration(text).filter(|duration| duration.as_secs() < 1 << 32);
         duration.with_context(|| {
             format!("{name} is {text:?}: it must be a duration below 136 years, such as 1h30m")
         })
@@ -270,7 +275,7 @@ impl SettingValues {
     }
 }
 
-/// A variable or a key of the YAML file that is no setting.
+/// A variable or a key of the YAML file that is not a setting.
 struct UnknownName {
     written: String,
     /// The name in the form of a flag.
@@ -284,7 +289,7 @@ fn parse_integer(text: &str) -> Option<i128> {
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text).replace('_', "").to_lowercase();
     let bases = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)];
     let split =
-        |(prefix, base)| Some((digits.strip_prefix(prefix).filter(|it| !it.is_empty())?, base));
+        |(prefix, base)| Some((digits.strip_prefix(prefix).filter(|rest| !rest.is_empty())?, base));
     let (digits, base) = bases.into_iter().find_map(split)?;
     let number = i128::from(u64::from_str_radix(digits, base).ok()?);
     Some(if text.starts_with('-') { -number } else { number })
@@ -299,7 +304,10 @@ pub(super) fn parse_duration(text: &str) -> Option<Duration> {
             '.' => !normal.ends_with(|last: char| last.is_ascii_digit()),
             _ => normal.ends_with('.') && !letter.is_ascii_digit(),
         };
-        normal.extend(lacks_digit.then_some('0').into_iter().chain([letter]));
+        if lacks_digit {
+            normal.push('0');
+        }
+        normal.push(letter);
     }
     let duration = humantime::parse_duration(&normal).ok()?;
     Some(if text.starts_with('-') { Duration::ZERO } else { duration })

@@ -24,7 +24,9 @@ pub(super) fn entries(text: &str) -> Result<Vec<YamlEntry>> {
     Ok(entries)
 }
 
-/// Adds the entries of a mapping, whose flags begin with `prefix`. An unknown one has no prefix.
+/// Adds the entries of a mapping, whose flags begin with `prefix`.
+///
+/// `prefix` is `None` for a mapping that etcd does not read.
 fn add_entries(
     mut mapping: Map<String, Value>,
     parent: &str,
@@ -40,8 +42,8 @@ fn add_entries(
         add_entries(other, parent, prefix, entries)?;
     }
     for (key, value) in mapping {
-        // Go ignores the case of keys.
         let path = format!("{parent}{key}");
+        // Go ignores the case of keys.
         let key = key.to_lowercase();
         let section = prefix.and_then(|_| section_prefix(parent, &key));
         let name = flag_name(prefix.unwrap_or_default(), &key);

@@ -128,6 +128,7 @@ impl KeySpan {
     /// Returns `key`, which ends with a slash, and all keys that begin with it.
     pub(super) fn tree(key: Bytes) -> Self {
         let parent = key.strip_suffix(b"/").expect("the key of a path ends with a slash");
+        // "0" is the byte after "/".
         Self { end: [parent, b"0"].concat().into(), start: key }
     }
 
@@ -136,7 +137,7 @@ impl KeySpan {
         Self::tree(key.clone()).after_key(key)
     }
 
-    /// Returns the part of this range that follows `other`.
+    /// Returns the part of this range after the end of `other`.
     pub(super) fn after(self, other: Self) -> Self {
         Self { start: other.end, end: self.end }
     }

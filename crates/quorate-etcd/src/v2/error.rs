@@ -11,6 +11,13 @@ use crate::grpc::lacks_user;
 
 pub(super) const AUTH_IS_ON: &str = "the v2 API is refused while authentication is on: use v3";
 
+/// What a response says about one kind of error.
+struct ErrorDescription {
+    number: u16,
+    status: StatusCode,
+    message: &'static str,
+}
+
 macro_rules! error_codes {
     ($($name:ident: $number:literal, $status:ident, $message:literal;)+) => {
         /// The kind of a [`V2Error`].
@@ -20,9 +27,13 @@ macro_rules! error_codes {
         }
 
         impl V2ErrorCode {
-            fn describe(self) -> (u16, StatusCode, &'static str) {
+            fn describe(self) -> ErrorDescription {
                 match self {
-                    $(Self::$name => ($number, StatusCode::$status, $message),)+
+                    $(Self::$name => ErrorDescription {
+                        number: $number,
+                        status: StatusCode::$status,
+                        message: $message,
+                    },)+
                 }
             }
         }
@@ -73,7 +84,7 @@ pub(super) struct V2Error {
 
 impl V2Error {
     pub(super) fn status(&self) -> StatusCode {
-        self.code.describe().1
+        self.code.describe().status
     }
 }
 
@@ -82,7 +93,8 @@ impl From<Status> for V2Error {
         if lacks_user(&status) {
             return V2ErrorCode::Unauthorized.because(AUTH_IS_ON);
         }
-        // After status 500, Go's client tries another member, which would refuse these too.
+        // After status 500, Go's client tries another member. Every member would refuse an invalid
+        // or oversized request, so such a request gets status 400.
         let is_final = status.code() == Code::InvalidArgument
             || status.message().starts_with("grpc: received message larger than max");
         let code = if is_final { V2ErrorCode::InvalidField } else { V2ErrorCode::Internal };
@@ -93,7 +105,7 @@ impl From<Status> for V2Error {
 
 impl IntoResponse for V2Error {
     fn into_response(self) -> Response {
-        let (number, status, message) = self.code.describe();
+        let ErrorDescription { number, status, message } = self.code.describe();
         let mut body = json!({ "errorCode": number, "message": message, "index": self.index });
         if !self.cause.is_empty() {
             body["cause"] = self.cause.into();

@@ -22,8 +22,10 @@ use crate::proto::mvccpb::KeyValue;
 /// The time between two checks of the leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The other members check once in this many intervals, and allow for this delay of the leader.
+/// A follower checks once in this many intervals.
 const FOLLOWER_INTERVALS: u64 = 10;
+
+/// A follower deletes only what has been overdue for this long.
 const FOLLOWER_DELAY_NS: i64 = 5_000_000_000;
 
 /// The number of deadlines in one read.
@@ -79,10 +81,12 @@ impl V2Api {
         let key = KeySpan::key(deadline.key.clone());
         let conditions = vec![key.clone().was_modified_at(deadline.mod_revision)];
         let Some(path) = self.layout.deadlines.path(&deadline.key) else {
-            // A client of v3 has written this key, which would stay in the first page.
-            return calls.txn(conditions, vec![key.delete()]).await.map(drop);
+            // A client of v3 has written this key. Delete it, or it would stay in the first page.
+            calls.txn(conditions, vec![key.delete()]).await?;
+            return Ok(());
         };
         let note = DeletionNote { action: V2Action::Expire, time_ns: wall_clock_ns(), path };
-        self.delete_tree(calls, WritePlan { conditions, ops: Vec::new() }, &note).await.map(drop)
+        self.delete_tree(calls, WritePlan { conditions, ops: Vec::new() }, &note).await?;
+        Ok(())
     }
 }

@@ -19,7 +19,9 @@ use crate::proto::mvccpb::KeyValue;
 /// The most names in a path. A write reads each parent in one transaction.
 pub(super) const MAX_PATH_DEPTH: usize = 64;
 
-/// The beginning of the value of a file. The value of each directory is less than this.
+/// The start of the stored value of a file.
+///
+/// The value of a directory sorts before it, so a transaction can check for a file by comparing.
 pub(super) const FILE_MARK: &str = "v2 file";
 const DIRECTORY_MARK: &str = "v2 directory";
 
@@ -37,7 +39,9 @@ impl V2Path {
         for name in path.split(|byte| *byte == b'/') {
             match name {
                 b"" | b"." => {}
-                b".." => drop(names.pop()),
+                b".." => {
+                    names.pop();
+                }
                 name => names.push(path.slice_ref(name)),
             }
         }
@@ -164,7 +168,7 @@ pub(super) struct V2Node {
     pub(super) value: Option<Bytes>,
     /// `None` after a refresh, and for a parent that a write has created on its way.
     pub(super) action: Option<V2Action>,
-    /// Stored as 0 by the write that creates the node, because that does not know its revision.
+    /// The revision of the creation. The creating write cannot know its revision, and stores 0.
     pub(super) created: i64,
     /// The revision of the last write. It is not stored.
     pub(super) modified: i64,
@@ -194,7 +198,7 @@ impl V2Node {
         };
         let mut fields = fields.strip_prefix(' ')?.split(' ');
         let action = fields.next()?;
-        let action = V2Action::WRITES.into_iter().find(|it| it.name() == action);
+        let action = V2Action::WRITES.into_iter().find(|known| known.name() == action);
         let mut number = || parse_number(fields.next()?.as_bytes());
         let created = number()?;
         let written_ns = number()?;
@@ -220,7 +224,7 @@ impl V2Node {
         self.value.is_none()
     }
 
-    /// Returns the `modifiedIndex` that reads report. In etcd, that of a directory never changes.
+    /// Returns the `modifiedIndex` that reads report. For a directory, etcd never changes it.
     pub(super) fn modified_index(&self) -> i64 {
         if self.is_directory() { self.created } else { self.modified }
     }
@@ -237,7 +241,7 @@ impl DeletionNote {
     pub(super) fn decode(stored: &Bytes) -> Option<Self> {
         let (line, path) = split_line(stored)?;
         let (action, time) = line.split_once(' ')?;
-        let action = V2Action::DELETIONS.into_iter().find(|it| it.name() == action)?;
+        let action = V2Action::DELETIONS.into_iter().find(|known| known.name() == action)?;
         Some(Self { action, time_ns: parse_number(time.as_bytes())?, path: V2Path::new(&path) })
     }
 
@@ -251,7 +255,7 @@ fn split_line(stored: &Bytes) -> Option<(&str, Bytes)> {
     Some((str::from_utf8(&stored[..end]).ok()?, stored.slice(end + 1..)))
 }
 
-/// Returns a number in 20 digits, so that the order of the bytes is that of the numbers.
+/// Returns a number in 20 digits, so that the bytes sort in the order of the numbers.
 pub(super) fn sortable(number: i64) -> Bytes {
     format!("{number:020}").into()
 }

@@ -99,7 +99,8 @@ async fn leader_statistics(State(api): State<Arc<V2Api>>, request: Request) -> M
         return Err(MembersError(StatusCode::FORBIDDEN, "not current leader".into()));
     }
     let followers = members.iter().filter(|member| member.id != status.id.get());
-    let followers: Value = Value::Object(followers.map(|it| (hex(it.id), json!({}))).collect());
+    let followers: Value =
+        Value::Object(followers.map(|member| (hex(member.id), json!({}))).collect());
     Ok(reply(StatusCode::OK, &json!({ "leader": hex(status.id.get()), "followers": followers })))
 }
 

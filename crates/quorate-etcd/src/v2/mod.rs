@@ -84,6 +84,12 @@ struct V2Api {
     retry_queues: RetryQueues,
 }
 
+/// The body of a response, with the index of the state that it describes.
+struct IndexedJson {
+    index: i64,
+    json: Bytes,
+}
+
 async fn keys(State(api): State<Arc<V2Api>>, request: Request) -> Response {
     let method = request.method().clone();
     if ![Method::HEAD, Method::GET, Method::PUT, Method::POST, Method::DELETE].contains(&method) {
@@ -123,12 +129,12 @@ impl V2Api {
 
     /// Waits until the JSON fits into the budget, and returns it as a response.
     ///
-    /// Many waiting responses would take much memory, so `again` builds it anew after a wait.
-    async fn respond<F: Future<Output = Result<(i64, Bytes), V2Error>>>(
+    /// Many waiting responses would take much memory, so `again` rebuilds the JSON after a wait.
+    async fn respond<F: Future<Output = Result<IndexedJson, V2Error>>>(
         &self,
         calls: &GrpcCalls,
         status: StatusCode,
-        (index, json): (i64, Bytes),
+        IndexedJson { index, json }: IndexedJson,
         again: impl FnOnce(GrpcCalls) -> F,
     ) -> Result<Response, V2Error> {
         let reserve = |bytes| self.budget.reserve(&calls.connection, bytes);
@@ -136,11 +142,13 @@ impl V2Api {
         if let Some(reservation) = reserve(bytes).now_or_never() {
             return Ok(json_response(status, index, reservation.send(json)));
         }
+
         drop(json);
         let mut reservation = reserve(bytes).await;
-        // The reservation can be the whole share of the connection, for which this would wait.
+        // The reservation can hold the whole share of the connection. So `again` uses a share of
+        // its own, or its calls would wait for this reservation forever.
         let unshared = GrpcCalls::new(self.calls.clone(), ClientConnection::default());
-        let (index, json) = again(unshared).await?;
+        let IndexedJson { index, json } = again(unshared).await?;
         if json.len() > bytes + bytes / 8 {
             drop(reservation);
             reservation = reserve(json.len()).await;
@@ -166,8 +174,8 @@ impl V2Api {
 
 /// Returns the content type of a request without its parameters.
 fn media_type(headers: &HeaderMap) -> &str {
-    let content_type = headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
-    content_type.and_then(|it| it.split(';').next()).unwrap_or("").trim()
+    let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    content_type.and_then(|text| text.split(';').next()).unwrap_or("").trim()
 }
 
 /// Returns a response with JSON, for the state at `index`.

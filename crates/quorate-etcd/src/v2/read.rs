@@ -2,19 +2,20 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use bytes::Bytes;
 
 use super::calls::{GrpcCalls, KeySpan};
 use super::error::{V2Error, V2ErrorCode};
 use super::layout::{V2Node, V2Path};
 use super::request::KeysRequest;
 use super::response::listing_json;
-use super::{V2Api, wall_clock_ns};
+use super::{IndexedJson, V2Api, wall_clock_ns};
 use crate::grpc::on_other_thread;
 use crate::proto::etcdserverpb::{self as pb, request_op};
 use crate::proto::mvccpb::KeyValue;
 
-/// The keys in one read of a listing that is not recursive. The next read skips a subdirectory.
+/// The number of keys in one read of a listing that is not recursive.
+///
+/// If a page ends inside a subdirectory, the next read starts after that subdirectory.
 const PAGE_KEYS: i64 = 1_000;
 
 /// Another thread writes the JSON of a listing with more keys or bytes than these.
@@ -95,11 +96,7 @@ impl V2Api {
     }
 
     /// Returns the revision and the JSON of a file, or of a directory with its contents.
-    async fn list(
-        &self,
-        calls: &GrpcCalls,
-        request: &KeysRequest,
-    ) -> Result<(i64, Bytes), V2Error> {
+    async fn list(&self, calls: &GrpcCalls, request: &KeysRequest) -> Result<IndexedJson, V2Error> {
         let nodes = &self.layout.nodes;
         let directory = &request.path;
         let all = KeySpan::below(&nodes.key(directory));
@@ -107,11 +104,14 @@ impl V2Api {
         let serializable = !request.quorum;
         let first = pb::RangeRequest { limit, serializable, ..all.clone().range() };
         let (lookup, mut page) = self.look_up(calls, directory, first).await?;
-        let node = (directory.depth() > 0).then(|| lookup.existing_node()).transpose()?;
+        let node = if directory.depth() > 0 { Some(lookup.existing_node()?) } else { None };
         let revision = lookup.revision;
+
         let child_depth = directory.depth() + 1;
         let mut kvs = Vec::new();
-        while let Some(last) = page.kvs.last().filter(|_| page.more) {
+        while page.more
+            && let Some(last) = page.kvs.last()
+        {
             let rest = match nodes.path(&last.key) {
                 Some(path) => {
                     all.clone().after(KeySpan::tree(nodes.key(&path.ancestor(child_depth))))
@@ -119,7 +119,7 @@ impl V2Api {
                 None => all.clone().after_key(&last.key),
             };
             let is_child =
-                |kv: &KeyValue| nodes.path(&kv.key).is_some_and(|it| it.depth() == child_depth);
+                |kv: &KeyValue| nodes.path(&kv.key).is_some_and(|path| path.depth() == child_depth);
             kvs.extend(page.kvs.into_iter().filter(is_child));
             let next = pb::RangeRequest { limit, revision, serializable: true, ..rest.range() };
             page = calls.range(next).await?;
@@ -140,6 +140,6 @@ impl V2Api {
             listing_json(&directory, node.as_ref(), contents, wall_clock_ns())
         };
         let json = if is_large { on_other_thread(move || Ok(convert())).await? } else { convert() };
-        Ok((revision, json))
+        Ok(IndexedJson { index: revision, json })
     }
 }

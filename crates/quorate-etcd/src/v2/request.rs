@@ -40,7 +40,7 @@ impl KeysRequest {
         let (head, body) = request.into_parts();
         let has_form = matches!(head.method, Method::PUT | Method::POST)
             && media_type(&head.headers).eq_ignore_ascii_case("application/x-www-form-urlencoded");
-        // A body that stayed unread would end the connection, while the client reuses it.
+        // Always read the body. An unread body would close the connection that the client reuses.
         let body = RequestBody::new(body, max_body_bytes).read_all().await;
         let body = body.map_err(|error| V2ErrorCode::InvalidForm.because(error.message()))?;
         let body = if has_form { body.freeze() } else { Bytes::new() };
@@ -54,7 +54,7 @@ impl KeysRequest {
         let prev_index = form.number("prevIndex", V2ErrorCode::InvalidIndex)?.unwrap_or(0);
         let wait_index = form.number("waitIndex", V2ErrorCode::InvalidIndex)?.unwrap_or(0);
         let recursive = form.switch("recursive")?;
-        // Every listing is sorted.
+        // Every listing is sorted, so this parameter is only validated.
         form.switch("sorted")?;
         let wait = form.switch("wait")?;
         let dir = form.switch("dir")?;
@@ -173,7 +173,8 @@ impl V2Form {
     fn parse(sources: [&[u8]; 2]) -> Result<Self, V2Error> {
         let decode = |text: &[u8]| {
             check_escapes(text)?;
-            let text: Vec<u8> = text.iter().map(|&it| if it == b'+' { b' ' } else { it }).collect();
+            let text: Vec<u8> =
+                text.iter().map(|&byte| if byte == b'+' { b' ' } else { byte }).collect();
             Ok::<Bytes, V2Error>(percent_decode(&text).collect())
         };
         let mut form = Self([const { None }; Self::NAMES.len()]);
@@ -211,7 +212,7 @@ impl V2Form {
         Ok(self.boolean(name, "\"")? == Some(true))
     }
 
-    /// Parses a boolean of Go. The error of etcd has some names in a `quote`.
+    /// Parses a boolean of Go. An error puts `quote` around the name, as etcd does for some.
     fn boolean(&self, name: &str, quote: &str) -> Result<Option<bool>, V2Error> {
         match self.get(name).map(|text| &text[..]) {
             None => Ok(None),

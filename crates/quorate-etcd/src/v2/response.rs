@@ -53,8 +53,8 @@ pub(super) fn listing_json(
     mut contents: Vec<(V2Path, V2Node)>,
     now_ns: i64,
 ) -> Bytes {
-    // The order of the keys differs: `a-b/` is before `a/`.
-    contents.sort_by(|one, other| one.0.cmp(&other.0));
+    // Sort by path. The keys have another order: the key `a-b/` sorts before `a/`.
+    contents.sort_by(|(left, _), (right, _)| left.cmp(right));
     let mut json = NodeWriter::new("get", now_ns);
     let mut contents = contents.into_iter().peekable();
     if let Some(node) = node {
@@ -69,7 +69,7 @@ pub(super) fn listing_json(
 
 type SortedNodes = Peekable<vec::IntoIter<(V2Path, V2Node)>>;
 
-/// Writes text directly, because a tree of values would take many times the memory.
+/// Writes JSON directly as text, because a tree of `Value`s would take many times the memory.
 struct NodeWriter {
     text: String,
     now_ns: i64,

@@ -51,9 +51,11 @@ impl V2Api {
                         format!("the requested history has been cleared [{oldest}/{asked}]");
                     return Err(V2ErrorCode::IndexCleared.at(index, cause));
                 }
-                result => drop(result?),
+                Err(status) => return Err(status.into()),
+                Ok(_) => {}
             }
         }
+
         let waiter = ChangeWaiter {
             responses: calls.watch(span, start).await?,
             api: Arc::clone(self),
@@ -62,17 +64,21 @@ impl V2Api {
             events: Vec::new().into_iter(),
             deleted_at: 0,
         };
-        // The watcher stays until the connection asks for more, and with it its part of the budget.
+        // The waiter holds the budget for its last change. So even without `stream`, it is dropped
+        // only when the connection polls again, after it has taken that change.
         let is_stream = request.stream;
         let changes = stream::unfold((waiter, true), move |(mut waiter, wants_more)| async move {
-            let change = if wants_more { waiter.next_change().await.ok()? } else { return None };
+            if !wants_more {
+                return None;
+            }
+            let change = waiter.next_change().await.ok()?;
             Some((Ok::<_, Infallible>(change.to_json()), (waiter, is_stream)))
         });
         Ok(json_response(StatusCode::OK, index, Body::from_stream(changes)))
     }
 }
 
-/// Returns the revision of the last compaction, which only a watcher below it reports.
+/// Returns the revision of the last compaction. Only a watcher that starts before it reports it.
 async fn compacted_revision(calls: &GrpcCalls, span: KeySpan) -> Result<i64, Status> {
     let mut responses = calls.watch(span, 1).await?;
     while let Some(response) = responses.message().await? {
@@ -91,7 +97,8 @@ struct ChangeWaiter {
     responses: V2Watcher,
     /// The rest of the last response.
     events: vec::IntoIter<Event>,
-    /// The revision of the last deletion. Its first event is for the topmost node.
+    /// The revision of the last deletion. Only its first event counts, which is for the topmost
+    /// node.
     deleted_at: i64,
 }
 
@@ -99,15 +106,16 @@ impl ChangeWaiter {
     async fn next_change(&mut self) -> Result<V2Change, Status> {
         loop {
             let Some(event) = self.events.next() else {
-                // An empty list still has the memory of its events.
+                // Free the memory of the old events before the wait.
                 self.events = vec::IntoIter::default();
-                let response = self.responses.message().await?.filter(|it| !it.canceled);
+                let response =
+                    self.responses.message().await?.filter(|response| !response.canceled);
                 self.events = response.ok_or_else(history_is_gone)?.events.into_iter();
                 continue;
             };
-            // The box keeps the state of the reads out of idle waiters.
+            // The future is boxed, so that it does not enlarge the future of an idle waiter.
             let change = Box::pin(self.convert(event)).await?;
-            if let Some(change) = change.filter(|it| !it.path.is_hidden_in(&self.path)) {
+            if let Some(change) = change.filter(|change| !change.path.is_hidden_in(&self.path)) {
                 return Ok(change);
             }
         }
@@ -124,25 +132,19 @@ impl ChangeWaiter {
         }
         if !is_deletion {
             let node = V2Node::decode(&kv);
-            let action = node.action;
+            let Some(action) = node.action else { return Ok(None) };
             let time_ns = node.written_ns;
-            let node = Some(node);
-            return Ok(action.map(|action| V2Change {
-                action,
-                path,
-                revision,
-                time_ns,
-                node,
-                prev,
-            }));
+            return Ok(Some(V2Change { action, path, revision, time_ns, node: Some(node), prev }));
         }
-        if std::mem::replace(&mut self.deleted_at, revision) == revision {
+
+        if self.deleted_at == revision {
             return Ok(None);
         }
+        self.deleted_at = revision;
         let stored = self.calls.get_at(self.api.layout.deletion.clone(), revision).await?;
         let note = stored.filter(|kv| kv.mod_revision == revision);
         let note = note.and_then(|kv| DeletionNote::decode(&kv.value));
-        // A deletion at the quota has no note, and neither has one by a client of v3.
+        // A deletion has no note if the store was at its quota, or if a client of v3 made it.
         let note = note.filter(|note| path.starts_with(&note.path)).unwrap_or_else(|| {
             DeletionNote { action: V2Action::Delete, time_ns: wall_clock_ns(), path: path.clone() }
         });

@@ -20,7 +20,7 @@ use super::layout::{DeletionNote, FILE_MARK, V2Action, V2Node, V2Path, parse_num
 use super::read::PathLookup;
 use super::request::{KeysRequest, check_depth};
 use super::response::V2Change;
-use super::{V2Api, wall_clock_ns};
+use super::{IndexedJson, V2Api, wall_clock_ns};
 use crate::proto::etcdserverpb::compare::CompareResult;
 use crate::proto::etcdserverpb::{self as pb, request_op};
 
@@ -32,7 +32,7 @@ const MAX_QUOTED_BYTES: usize = 1 << 10;
 /// The time for all attempts of a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The writes that have met a conflict. Those of one path retry in turn.
+/// Makes the writes to one path retry one at a time after a conflict.
 ///
 /// If they all retried at once, only one would succeed in each round.
 #[derive(Default)]
@@ -71,12 +71,15 @@ impl V2Api {
             change.to_json()
         };
         let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-        let revision = change.revision;
+
+        // Free the nodes, because `respond` may wait. `again` then reads them from the history.
+        let index = change.revision;
         change.node = None;
         change.prev = None;
-        let again =
-            |calls| async move { Ok((revision, self.with_nodes(&calls, change).await?.to_json())) };
-        self.respond(calls, status, (revision, json), again).await
+        let again = |calls| async move {
+            Ok(IndexedJson { index, json: self.with_nodes(&calls, change).await?.to_json() })
+        };
+        self.respond(calls, status, IndexedJson { index, json }, again).await
     }
 
     /// Reads the nodes of a change from the history.
@@ -84,8 +87,11 @@ impl V2Api {
         let key = self.layout.nodes.key(&change.path);
         let node = calls.get_at(key.clone(), change.revision).await?;
         let prev = calls.get_at(key, change.revision - 1).await?;
-        let [node, prev] = [node, prev].map(|kv| kv.as_ref().map(V2Node::decode));
-        Ok(V2Change { node, prev, ..change })
+        Ok(V2Change {
+            node: node.as_ref().map(V2Node::decode),
+            prev: prev.as_ref().map(V2Node::decode),
+            ..change
+        })
     }
 
     async fn write_with_retries(
@@ -124,10 +130,12 @@ impl V2Api {
             (lookup, contents.count > 0)
         };
         let prev = check(request, &lookup, has_contents)?;
+
         let key = self.layout.nodes.key(&lookup.path);
         let time_ns = wall_clock_ns();
         plan.conditions.extend(self.conditions(request, &lookup));
-        // The conditions can allow a later version of a file than the one that was read.
+        // Read the node again in the transaction, for the response. The conditions can allow a
+        // later version of a file than the version that `look_up` has returned.
         plan.ops.push(request_op::Request::RequestRange(KeySpan::key(key.clone()).range()));
         let (node, mut result) = if action.is_deletion() {
             if !request.recursive && prev.is_some_and(|prev| prev.is_directory()) {
@@ -140,6 +148,7 @@ impl V2Api {
             self.add_puts(&mut plan, &lookup, &node);
             (Some(node), calls.txn(plan.conditions, plan.ops).await?)
         };
+
         let prev = result.ranges.pop().and_then(|mut range| range.kvs.pop());
         Ok(result.succeeded.then(|| V2Change {
             action,
@@ -181,7 +190,8 @@ impl V2Api {
     /// Returns the conditions under which the result of `check` is still valid.
     fn conditions(&self, request: &KeysRequest, lookup: &PathLookup) -> Vec<pb::Compare> {
         let last = lookup.last.as_ref().map(|kv| (kv, KeySpan::key(kv.key.clone())));
-        // These apply to any file, so concurrent ones need no retry.
+        // A plain delete or set applies to any version of a file, so it needs no retry after a
+        // concurrent write.
         let is_blind = request.action() == V2Action::Delete
             || (request.action() == V2Action::Set && !request.refresh);
         match last {
@@ -283,7 +293,7 @@ fn mismatches(request: &KeysRequest, value: &Bytes, modified: i64) -> String {
     let mut failures = Vec::new();
     if !request.prev_value.is_empty() && request.prev_value != value {
         let [wanted, found] = [&request.prev_value, value]
-            .map(|it| String::from_utf8_lossy(&it[..it.len().min(MAX_QUOTED_BYTES)]));
+            .map(|text| String::from_utf8_lossy(&text[..text.len().min(MAX_QUOTED_BYTES)]));
         failures.push(format!("[{wanted} != {found}]"));
     }
     if request.prev_index != 0 && u64::try_from(modified) != Ok(request.prev_index) {
@@ -297,8 +307,8 @@ fn new_node(request: &KeysRequest, prev: Option<V2Node>, now_ns: i64) -> V2Node 
     let action = request.action();
     let is_refresh = request.refresh && prev.is_some();
     let updated = prev.as_ref().filter(|_| action != V2Action::Set);
-    let (created, is_directory) =
-        updated.map_or((0, request.dir), |it| (it.created, it.is_directory()));
+    let created = updated.map_or(0, |node| node.created);
+    let is_directory = updated.map_or(request.dir, V2Node::is_directory);
     let kept = prev.and_then(|prev| prev.value).filter(|_| is_refresh);
     let ttl_ns = |ttl| i64::try_from(Duration::from_secs(ttl).as_nanos()).unwrap_or(i64::MAX);
     V2Node {

@@ -20,7 +20,8 @@ async fn call(
     client.ready().await.unwrap();
     let path = PathAndQuery::from_static(path);
     let codec = ProstCodec::<_, ()>::default();
-    client.unary(Request::new(message), path, codec).await.map(drop)
+    client.unary(Request::new(message), path, codec).await?;
+    Ok(())
 }
 
 #[tokio::test]
@@ -73,8 +74,9 @@ async fn unknown_values_of_enumerations_are_refused() {
 #[tokio::test]
 async fn nesting_is_limited() {
     let member = TestMember::single().await;
-    let nested =
-        |depth| (0..depth).fold(txn([RequestPut(put("k", ""))]), |it, _| txn([RequestTxn(it)]));
+    let nested = |depth| {
+        (0..depth).fold(txn([RequestPut(put("k", ""))]), |inner, _| txn([RequestTxn(inner)]))
+    };
     member.kv().txn(nested(15)).await.unwrap();
     let text = "etcdserver: too many operations in txn request";
     assert_fails(member.kv().txn(nested(16)).await, Code::InvalidArgument, text);

@@ -44,7 +44,8 @@ async fn closed_at(connection: &ClientConnection, send: impl Fn()) -> Option<u64
 #[test]
 fn one_connection_cannot_take_the_whole_budget() {
     let budget = ResponseBudget::default();
-    let [greedy, other] = <[_; 2]>::default();
+    let greedy = ClientConnection::default();
+    let other = ClientConnection::default();
     let reserve = |connection| try_reserve(&budget, connection, Unary, MIB);
     let held: Vec<_> = (0..100).map_while(|_| reserve(&greedy)).collect();
     assert_eq!(held.len(), 16);
@@ -54,7 +55,8 @@ fn one_connection_cannot_take_the_whole_budget() {
 #[test]
 fn a_response_above_the_budget_runs_alone_among_the_large_ones() {
     let budget = ResponseBudget::default();
-    let [one, other] = <[_; 2]>::default();
+    let one = ClientConnection::default();
+    let other = ClientConnection::default();
     let reserve = |connection, bytes| try_reserve(&budget, connection, Unary, bytes);
     let large = reserve(&one, 5 * MIB).unwrap();
     assert!(reserve(&other, 900 * MIB).is_none());
@@ -72,7 +74,8 @@ async fn a_client_that_delays_no_other_response_may_be_slow_and_pause_a_stream()
         (Unary, 900 * MIB, 0, Some(20)),
         (Unary, 900 * MIB, 1, None),
     ] {
-        let (budget, connection) = Default::default();
+        let budget = ResponseBudget::default();
+        let connection = ClientConnection::default();
         let reservation = try_reserve(&budget, &connection, class, bytes).unwrap();
         let response = ResponseInFlight::start(reservation);
         let closed = closed_at(&connection, || response.record_sent(bytes_per_check)).await;
@@ -87,7 +90,8 @@ async fn a_client_that_delays_another_response_must_read_a_mebibyte_each_second(
         [(5 * MIB - 1, 1, Some(10)), (5 * MIB, 1, None), (0, 5 * MIB, Some(10))]
     {
         let budget = ResponseBudget::default();
-        let [one, other] = <[_; 2]>::default();
+        let one = ClientConnection::default();
+        let other = ClientConnection::default();
         let [huge, small] = [900 * MIB, MIB].map(|bytes| {
             ResponseInFlight::start(try_reserve(&budget, &one, Unary, bytes).unwrap())
         });
@@ -102,10 +106,14 @@ async fn a_client_that_delays_another_response_must_read_a_mebibyte_each_second(
 }
 
 /// Starts a call whose bytes arrive in two pieces. Returns its body, or the refusal.
-fn arrive(member: &Arc<AtomicUsize>, on: &ClientConnection, len: usize) -> Result<Body, Status> {
+fn arrive(
+    member: &Arc<AtomicUsize>,
+    connection: &ClientConnection,
+    len: usize,
+) -> Result<Body, Status> {
     let pieces = [vec![0; 9], vec![0; len - 9]].map(Ok::<_, Status>);
     let mut request = Request::new(Body::from_stream(stream::iter(pieces)));
-    request.extensions_mut().insert(on.clone());
+    request.extensions_mut().insert(connection.clone());
     let mut data = limit_arrival(request, member).into_body().into_data_stream();
     for _ in 0..2 {
         let piece = data.next().now_or_never().flatten().unwrap();
@@ -118,12 +126,14 @@ fn arrive(member: &Arc<AtomicUsize>, on: &ClientConnection, len: usize) -> Resul
 fn large_requests_have_a_limit_for_each_connection_and_for_all() {
     let member = Arc::default();
     let connections = <[ClientConnection; 5]>::default();
-    let fill = |on| (0..99).map_while(|_| arrive(&member, on, MIB).ok()).collect::<Vec<_>>();
+    let fill = |connection| {
+        (0..99).map_while(|_| arrive(&member, connection, MIB).ok()).collect::<Vec<_>>()
+    };
     let calls = connections.each_ref().map(fill);
     assert_eq!(calls.each_ref().map(Vec::len), [32, 32, 32, 32, 1]);
     let refusal = arrive(&member, &connections[4], MIB).unwrap_err();
     assert_eq!(refusal.message(), "etcdserver: too many requests");
-    arrive(&member, &connections[0], 32 << 10).map(drop).unwrap();
+    assert!(arrive(&member, &connections[0], 32 << 10).is_ok(), "a small request is exempt");
     drop(calls);
     assert_eq!(member.load(Ordering::Relaxed), 0);
 }

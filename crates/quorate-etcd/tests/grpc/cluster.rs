@@ -86,9 +86,12 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
     b.node.wait_ready(PATIENCE).await.unwrap();
     let id = b.node.id();
     let changes = a.node.members().watch();
-    while changes.next().timeout(PATIENCE).await.unwrap().get(id).unwrap().role
-        == MemberRole::Invited
-    {}
+    loop {
+        let list = changes.next().timeout(PATIENCE).await.unwrap();
+        if list.get(id).unwrap().role != MemberRole::Invited {
+            break;
+        }
+    }
     assert!(b.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner().is_learner);
 
     let id = id.get();
@@ -107,7 +110,8 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
             result => break result.unwrap(),
         }
     };
-    let promoted = promoted.into_inner().members.into_iter().find(|it| it.id == id).unwrap();
+    let promoted =
+        promoted.into_inner().members.into_iter().find(|member| member.id == id).unwrap();
     assert_eq!((&*promoted.peer_urls[0], promoted.is_learner), ("http://b:2", false));
 
     let founder = a.node.id().get();
@@ -143,7 +147,7 @@ async fn each_stream_that_requires_a_leader_ends_without_one() {
     assert_fails(next(&mut observer).await.unwrap(), Code::Unavailable, NO_LEADER);
 }
 
-/// WAT-33: the end of a stream would end all other watchers of the client too.
+/// WAT-33: the stream must stay open, because its end would end all watchers of the client.
 #[tokio::test]
 async fn a_watcher_can_join_a_stream_during_an_election() {
     let [member, _other] = TestMember::found(with_short_elections).await;
@@ -159,8 +163,8 @@ async fn a_watcher_can_join_a_stream_during_an_election() {
 /// KV-16, TXN-16, LIN-8, WAT-33.
 #[tokio::test]
 async fn without_a_leader_only_local_calls_succeed() {
-    let [member, _other] = TestMember::found(|it| {
-        with_short_elections(it).request_timeout(Duration::from_millis(700))
+    let [member, _other] = TestMember::found(|config| {
+        with_short_elections(config).request_timeout(Duration::from_millis(700))
     })
     .await;
     let mut stream = member.watch_stream_with(true).await.unwrap();

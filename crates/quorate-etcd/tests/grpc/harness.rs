@@ -118,7 +118,8 @@ impl TestMember {
     }
 
     pub async fn compact(&self, revision: i64) -> Result<(), Status> {
-        self.kv().compact(pb::CompactionRequest { revision, physical: true }).await.map(drop)
+        self.kv().compact(pb::CompactionRequest { revision, physical: true }).await?;
+        Ok(())
     }
 
     pub async fn grant(&self, id: i64, ttl: i64) -> Result<pb::LeaseGrantResponse, Status> {
@@ -197,9 +198,11 @@ pub fn delete(key: &str, end: &str) -> pb::DeleteRangeRequest {
 }
 
 pub fn watch(key: &str, end: &str) -> pb::WatchCreateRequest {
-    let key = bytes(key);
-    let range_end = bytes(end);
-    pb::WatchCreateRequest { key, range_end, ..pb::WatchCreateRequest::default() }
+    pb::WatchCreateRequest {
+        key: bytes(key),
+        range_end: bytes(end),
+        ..pb::WatchCreateRequest::default()
+    }
 }
 
 /// Returns a transaction without conditions.

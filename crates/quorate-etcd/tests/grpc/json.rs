@@ -116,7 +116,8 @@ async fn invalid_json_fails_and_changes_nothing() {
     let numbers = numbers.into_iter().chain(["-9223372036854775809", "9007199254740993.0"]);
     let puts = numbers.map(|number| format!(r#""lease":{number}"#));
     let puts = puts.chain([r#""value":"!""#, r#""value":[256]"#, r#""prev_kv":1"#].map(Into::into));
-    let puts = puts.map(|it| format!(r#"{{"success":[{{"request_put":{{"key":"YQ==",{it}}}}}]}}"#));
+    let puts =
+        puts.map(|field| format!(r#"{{"success":[{{"request_put":{{"key":"YQ==",{field}}}}}]}}"#));
     let others = [
         r#"{"compare":[{"key":"YQ==","result":"greater"}]}"#.to_owned(),
         r#"{"compare":[{"key":"YQ==","version":1,"lease":1}]}"#.to_owned(),
@@ -164,7 +165,7 @@ async fn a_watch_continues_after_its_body_and_ends_with_an_error() {
     while types.len() < 2 {
         let line = next_line(&mut chunks).await;
         types.extend(
-            line["result"]["events"].as_array().unwrap().iter().map(|it| it["type"].clone()),
+            line["result"]["events"].as_array().unwrap().iter().map(|event| event["type"].clone()),
         );
     }
     assert_eq!(types, [Value::Null, json!("DELETE")]);
@@ -215,7 +216,7 @@ async fn unread_json_holds_the_budget_of_its_connection() {
     for key in 0..80 {
         client.member.put(&key.to_string(), &"v".repeat(60_000)).await;
     }
-    // Each response has 4.8 MB, and a connection has 32 MiB for these.
+    // Each response has 4.8 MB, and a connection has 32 MiB for large responses.
     let request = || post("kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
     let all = || client.send(request());
     let mut unread = Vec::new();

@@ -197,7 +197,8 @@ async fn renewals_of_a_stream_share_log_entries_and_keep_their_order() {
     let ids = || (0..1000).map(|number| if number % 3 == 0 { number + 2 } else { 1 });
     let requests = stream::iter(ids().map(|id| pb::LeaseKeepAliveRequest { id }));
     let responses = member.lease().lease_keep_alive(requests).await.unwrap().into_inner();
-    let ttls: Vec<_> = responses.map_ok(|it| (it.id, it.ttl)).try_collect().await.unwrap();
+    let ttls: Vec<_> =
+        responses.map_ok(|renewal| (renewal.id, renewal.ttl)).try_collect().await.unwrap();
     assert_eq!(ttls, ids().map(|id| (id, if id == 1 { 600 } else { 0 })).collect::<Vec<_>>());
     let entries = member.node.status().raft.applied.get() - before;
     assert!(entries < 600, "{entries} log entries");

@@ -20,9 +20,9 @@ const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// Makes a request for the alarm NOSPACE, and returns the members in the response.
 async fn alarm(member: &TestMember, action: AlarmAction, member_id: u64) -> Vec<u64> {
-    let action = action.into();
-    let alarm = AlarmType::Nospace.into();
-    let response = member.maintenance().alarm(pb::AlarmRequest { action, member_id, alarm }).await;
+    let request =
+        pb::AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() };
+    let response = member.maintenance().alarm(request).await;
     response.unwrap().into_inner().alarms.iter().map(|alarm| alarm.member_id).collect()
 }
 
@@ -30,9 +30,10 @@ async fn alarm(member: &TestMember, action: AlarmAction, member_id: u64) -> Vec<
 #[tokio::test]
 async fn two_members_with_different_states_report_the_alarm_corrupt() {
     const INTERVAL: Duration = Duration::from_millis(300);
-    let a =
-        TestMember::single_with(|it| it.election_timeout(INTERVAL).state_check_interval(INTERVAL))
-            .await;
+    let a = TestMember::single_with(|config| {
+        config.election_timeout(INTERVAL).state_check_interval(INTERVAL)
+    })
+    .await;
     a.node.members().invite("m1", "http://b:1").await.unwrap();
     let b = a.start_invited(|config| config).await;
     b.node.store().get("key").await.unwrap();

@@ -27,8 +27,9 @@ impl Recorder for Counters {
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        let key =
-            key.labels().fold(key.name().to_owned(), |all, it| format!("{all} {}", it.value()));
+        let key = key
+            .labels()
+            .fold(key.name().to_owned(), |text, label| format!("{text} {}", label.value()));
         let counter = Arc::clone(self.0.lock().entry(key).or_default());
         Counter::from_arc(counter)
     }

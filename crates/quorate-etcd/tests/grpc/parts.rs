@@ -19,7 +19,8 @@ use super::harness::PATIENCE;
 fn logins_are_limited_for_each_connection_and_for_the_member() {
     let hasher = PasswordHasher::new(4);
     let connections: [ClientConnection; 9] = Default::default();
-    let fill = |it| std::iter::from_fn(|| hasher.admit_login(it).ok()).collect::<Vec<_>>();
+    let fill =
+        |connection| std::iter::from_fn(|| hasher.admit_login(connection).ok()).collect::<Vec<_>>();
     let permits = connections.each_ref().map(fill);
     assert_eq!(permits.each_ref().map(Vec::len), [128, 128, 128, 128, 128, 128, 128, 128, 0]);
     drop(permits);
@@ -84,14 +85,15 @@ fn a_lost_value_is_reported_with_its_key() {
 fn each_call_that_has_a_route_in_etcd_has_one() {
     let mut missing = Vec::new();
     for service in DescriptorPool::decode(DESCRIPTORS).unwrap().services() {
-        let paths = service.methods().map(|it| format!("/{}/{}", service.full_name(), it.name()));
+        let paths =
+            service.methods().map(|method| format!("/{}/{}", service.full_name(), method.name()));
         missing.extend(paths.filter(|path| ROUTES.iter().all(|(_, routed)| routed != path)));
     }
     missing.retain(|path| !path.starts_with("/grpc.health."));
     assert_eq!(missing, ["/etcdserverpb.KV/RangeStream"]);
 }
 
-/// Cargo would not run them.
+/// The library is not compiled with `cfg(test)`, so Cargo would not run its unit tests.
 #[test]
 fn the_library_has_no_unit_tests() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");

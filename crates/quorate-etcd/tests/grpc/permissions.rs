@@ -147,7 +147,8 @@ async fn only_root_administers_the_cluster() {
     }
 }
 
-/// The stream is not read between the change and the events, so it has both at once.
+/// The test reads the streams only after the change of the policy and the puts, so a stream sees
+/// both at once.
 #[tokio::test]
 async fn a_watcher_ends_with_its_permission_and_leaks_no_later_event() {
     let member = TestMember::single().await;
@@ -334,7 +335,11 @@ async fn a_member_that_lags_follows_the_policy_of_the_log() {
         let early = (&mut calls).now_or_never();
         let had_leader = learner.node.status().raft.leader.is_some();
         learner.local.network().heal_all();
-        (if let Some(results) = early { results } else { calls.await }, had_leader)
+        let results = match early {
+            Some(results) => results,
+            None => calls.await,
+        };
+        (results, had_leader)
     };
 
     learner.isolate();

@@ -258,7 +258,9 @@ async fn the_users_and_roles_leave_room_for_other_attributes() {
 async fn a_simple_token_ends_with_its_password_its_user_and_authentication() {
     let member = TestMember::single().await;
     let root = AuthSession::of(&member, &AUTH).enable().await;
-    let probe = async |it: &AuthSession| it.call("cluster/member/list", json!({})).await.map(drop);
+    let probe = async |session: &AuthSession| {
+        session.call("cluster/member/list", json!({})).await.map(drop)
+    };
     root.add_user("a").await;
     let first = root.log_in("a").await;
     root.add_user("b").await;
@@ -294,7 +296,7 @@ async fn a_simple_token_ends_with_its_password_its_user_and_authentication() {
     assert_eq!(probe(&root).await, Err(BAD_TOKEN.into()));
 }
 
-/// Building the rights would fail, because the role is damaged.
+/// The role is damaged, so any call that builds the rights of the user fails with "is damaged".
 #[tokio::test]
 async fn a_caller_without_credentials_cannot_make_a_member_read_roles() {
     let member = TestMember::single().await;

@@ -192,13 +192,14 @@ async fn concurrent_writes_are_atomic() {
         }))
         .await
     };
-    let successes = |all: Vec<Value>| all.iter().filter(|it| it["node"].is_object()).count();
+    let successes =
+        |all: Vec<Value>| all.iter().filter(|response| response["node"].is_object()).count();
     assert_eq!(successes(all("PUT /a/lock prevExist=false&value=free").await), 1);
     assert_eq!(successes(all("PUT /a/lock prevValue=free&value=N").await), 1);
     assert_eq!(successes(all("PUT /a/lock prevExist=true&value=N").await), 24);
     assert_eq!(successes(all("PUT /b/c/N value=1").await), 24);
     let sets = all("PUT /a/lock value=N").await;
-    let replaced: BTreeSet<_> = sets.iter().map(|it| it["prevNode"].to_string()).collect();
+    let replaced: BTreeSet<_> = sets.iter().map(|set| set["prevNode"].to_string()).collect();
     assert_eq!(replaced.len(), 24, "each write reports the version that it has replaced");
     assert_eq!(successes(all("DELETE /a/lock").await), 1);
 
@@ -249,9 +250,12 @@ async fn keys_can_be_deleted_during_an_alarm() {
     let client = V2Client::of(&member);
     client.node("PUT /d/a value=1").await;
     let mut changes = client.changes("/", "recursive=true").await;
-    let action = AlarmAction::Activate.into();
-    let alarm = pb::AlarmType::Nospace.into();
-    member.maintenance().alarm(pb::AlarmRequest { action, member_id: 1, alarm }).await.unwrap();
+    let request = pb::AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: 1,
+        alarm: pb::AlarmType::Nospace.into(),
+    };
+    member.maintenance().alarm(request).await.unwrap();
     assert_eq!(client.call("PUT /b value=1").await["errorCode"], 300);
     client.node("DELETE /d?recursive=true").await;
     assert_eq!(next_change(&mut changes).await, "delete /d");
@@ -312,7 +316,7 @@ async fn a_request_over_a_limit_names_the_limit() {
     assert_eq!(error["cause"], "the request is incomplete after 30s");
 }
 
-/// Checks that not all responses begin while `held` of them are unread, and that all do afterwards.
+/// Checks that `held` unread responses make others wait, and that dropping them ends the wait.
 async fn assert_limited<T>(
     member: &TestMember,
     mut responses: FuturesUnordered<impl Future<Output = T>>,

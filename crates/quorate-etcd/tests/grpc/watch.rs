@@ -115,7 +115,8 @@ async fn the_fragments_of_a_response_are_consecutive() {
             responses.push(stream.next().await);
         }
         let id = responses[0].watch_id;
-        let sizes: Vec<_> = responses.iter().map(|it| (it.watch_id, it.events.len())).collect();
+        let sizes: Vec<_> =
+            responses.iter().map(|response| (response.watch_id, response.events.len())).collect();
         assert_eq!(sizes, if id == 2 { vec![(id, 3)] } else { vec![(id, 1); 3] });
     }
 }

@@ -32,7 +32,8 @@ async fn health(channel: &Channel) -> ServingStatus {
 
 async fn try_put(channel: Channel, key: String) -> Result<(), Status> {
     let request = pb::PutRequest { key: key.into(), ..pb::PutRequest::default() };
-    KvClient::new(channel).put(request).await.map(drop)
+    KvClient::new(channel).put(request).await?;
+    Ok(())
 }
 
 /// Checks that clients and probes skip a member that is alive.
@@ -49,7 +50,7 @@ pub async fn assert_skipped(member: &MemberAddresses) {
     assert_contains(&http_get(&member.client, "/livez"), &["200 OK"]);
 }
 
-/// Each member is awaited with another probe.
+/// The update waits for each member with a different kind of probe.
 async fn a_rolling_update_without_volumes_keeps_the_quorum() {
     let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
     put(&connect(&members[0].client), "a", 0).await;
@@ -67,7 +68,7 @@ async fn a_rolling_update_without_volumes_keeps_the_quorum() {
         // Another member answers at once, so a probe that passes too early is detected.
         let other = members.iter().find(|other| other.name != member.name).unwrap();
         let list = list_members(&connect(&other.client)).await;
-        let learners = Vec::from_iter(list.iter().map(|it| it.is_learner));
+        let learners = Vec::from_iter(list.iter().map(|listed| listed.is_learner));
         assert_eq!(learners, [false; 3], "{probe}");
         program.wait_for(READY);
         assert_eq!(keys(&channel).await, ["a"]);

@@ -127,8 +127,12 @@ async fn three_restored_members_end_in_one_cluster_and_only_another_snapshot_war
     put(&channel, "b", 0).await;
     fs::write(cluster.root().join("snapshot"), download(channel.clone()).await).unwrap();
     put(&channel, "lost", 0).await;
-    members.iter().for_each(|member| cluster.kill(member.name));
-    members.iter().for_each(|member| restore(cluster.root(), member, &list));
+    for member in &members {
+        cluster.kill(member.name);
+    }
+    for member in &members {
+        restore(cluster.root(), member, &list);
+    }
 
     let mut first = a.start(cluster.root(), &list);
     first.wait_for("this member was restored, and waits for the others");
@@ -159,7 +163,9 @@ async fn empty_members_join_a_restored_one() {
     let channel = connect(&members[0].client);
     put(&channel, "a", 0).await;
     fs::write(cluster.root().join("snapshot"), download(channel).await).unwrap();
-    members.iter().for_each(|member| cluster.kill(member.name));
+    for member in &members {
+        cluster.kill(member.name);
+    }
     members[0].wipe(cluster.root());
     restore(cluster.root(), &members[1], &list);
     let _restored = members[1].start(cluster.root(), &list);
@@ -180,7 +186,9 @@ async fn a_member_that_was_restored_alone_refuses_a_list_with_others() {
         a.start(cluster.root(), &flags).fails_with("was restored as a cluster of one member");
     }
 
-    members.iter().for_each(|member| cluster.kill(member.name));
+    for member in &members {
+        cluster.kill(member.name);
+    }
     let (_program, channel) = a.start_ready(cluster.root(), &initial_cluster([a]));
     assert_eq!(keys(&channel).await, ["a"]);
 }

@@ -81,7 +81,7 @@ impl GuardedMember {
         fs::create_dir(dir.join(format!("{name}-tls"))).unwrap();
         let sources = [&format!("{name}.pem"), "server.pem", "server.key"];
         for (source, target) in sources.into_iter().zip(FILES) {
-            // All files have the same size and the same time.
+            // Give all files the same size and time, so that only their content reveals a change.
             let mut content = fs::read(dir.join(source)).unwrap();
             content.resize(2_000, b'\n');
             overwrite(&dir.join(format!("{name}-tls/{target}")), &content);
@@ -151,14 +151,23 @@ fn all_files_are_reloaded_however_they_are_replaced() {
     for way in ["symlink", "rename", "in-place"] {
         guarded.request(previous, &format!("{previous}-client")).unwrap();
         guarded.create_authority(way);
-        let files = FILES.map(|it| (dir.join(format!("{way}-tls/{it}")), dir.join("tls").join(it)));
+        let files =
+            FILES.map(|name| (dir.join(format!("{way}-tls/{name}")), dir.join("tls").join(name)));
         match way {
             "symlink" => {
                 symlink("symlink-tls", dir.join("new")).unwrap();
                 fs::rename(dir.join("new"), dir.join("tls")).unwrap();
             }
-            "rename" => files.iter().for_each(|(from, to)| fs::rename(from, to).unwrap()),
-            _ => files.iter().for_each(|(from, to)| overwrite(to, &fs::read(from).unwrap())),
+            "rename" => {
+                for (from, to) in &files {
+                    fs::rename(from, to).unwrap();
+                }
+            }
+            _ => {
+                for (from, to) in &files {
+                    overwrite(to, &fs::read(from).unwrap());
+                }
+            }
         }
         assert_eq!(guarded.request(way, &format!("{way}-client")), Ok(()), "{way}");
         let error = guarded.request(way, &format!("{previous}-client")).unwrap_err();
@@ -269,7 +278,7 @@ fn a_certificate_that_is_itself_in_the_trusted_file_is_accepted() {
             "{name} {version:?}"
         );
     }
-    // The file does not lift the limits of a certificate, and does not make it an authority.
+    // A certificate in the trusted file keeps its purpose and its expiry, and is no authority.
     create(dir, "child", "self", leaf(&[]));
     for name in ["purpose", "expired", "child", "ca-client"] {
         assert_contains(&guarded.request("ca", name).unwrap_err(), &["AlertReceived"]);

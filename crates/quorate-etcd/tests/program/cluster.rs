@@ -24,7 +24,8 @@ fn clusters_begin_change_and_report() {
 }
 
 async fn systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster() {
-    let [dir, other_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other_dir = tempfile::tempdir().unwrap();
     let socket = UnixDatagram::bind(dir.path().join("notify")).unwrap();
     socket.set_nonblocking(true).unwrap();
     let mut buffer = [0; 64];
@@ -56,13 +57,15 @@ async fn systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster() {
 }
 
 async fn a_leader_hands_over_at_sigterm_and_comes_back_without_its_data() {
-    // A handover that takes an election timeout is cancelled.
+    // Use a long election timeout, because a handover is cancelled after that time.
     let (members, mut cluster) = start_cluster(["a", "b", "c"], "--election-timeout 1000");
     let mut leader = None;
     wait_until(async || {
         for (index, member) in members.iter().enumerate() {
             let (own, known) = own_and_leader(&connect(&member.client)).await;
-            leader = leader.or((own == known).then_some((index, own)));
+            if leader.is_none() && own == known {
+                leader = Some((index, own));
+            }
         }
         leader.is_some()
     })
@@ -106,7 +109,7 @@ async fn a_member_joins_over_tls_and_exits_with_0_when_it_is_removed() {
     assert_eq!(keys(&client(&b)).await, ["a"]);
     assert_contains(&http_get(&probes, "/readyz"), &["503", "[-]non_learner failed"]);
     assert_contains(&http_get(&probes, "/readyz?exclude=non_learner"), &["200 OK"]);
-    let added = list_members(&client(&a)).await.into_iter().find(|it| it.id == id).unwrap();
+    let added = list_members(&client(&a)).await.into_iter().find(|member| member.id == id).unwrap();
     assert_eq!((added.name, added.client_urls), ("b".into(), vec![b.client_url()]));
 
     remove_member(&client(&a), id).await;

@@ -35,8 +35,12 @@ pub fn run_scenarios(scenarios: &[NamedScenario]) {
         let thread = thread::Builder::new().name(name.to_owned());
         (name, thread.spawn(move || RUNTIME.block_on(scenario())).unwrap())
     }));
-    let failed = threads.into_iter().filter_map(|(name, thread)| thread.join().err().map(|_| name));
-    let failed = Vec::from_iter(failed);
+    let mut failed = Vec::new();
+    for (name, thread) in threads {
+        if thread.join().is_err() {
+            failed.push(name);
+        }
+    }
     assert!(failed.is_empty(), "these scenarios have failed: {failed:#?}");
 }
 
@@ -141,7 +145,7 @@ impl MemberAddresses {
 }
 
 pub fn initial_cluster<'a>(members: impl IntoIterator<Item = &'a MemberAddresses>) -> String {
-    let list = members.into_iter().map(|it| format!("{}={}", it.name, it.peer_url()));
+    let list = members.into_iter().map(|member| format!("{}={}", member.name, member.peer_url()));
     format!("--initial-cluster {}", list.collect::<Vec<_>>().join(","))
 }
 
@@ -211,23 +215,34 @@ pub fn is_skipped<T>(result: &Result<T, Status>) -> bool {
 /// Repeats a call as etcd's client does, because a member can lack its quorum for a while.
 pub async fn retry<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> T {
     let mut last = None;
-    wait_until(async || !is_skipped(last.insert(call().await))).await;
+    wait_until(async || {
+        let result = last.insert(call().await);
+        !is_skipped(result)
+    })
+    .await;
     last.unwrap().unwrap()
 }
 
 /// Writes a key whose value is its name, and returns the revision.
 pub async fn put(channel: &Channel, key: &str, lease: i64) -> i64 {
-    let (key, value) = (key.to_owned().into(), key.to_owned().into());
-    let request = pb::PutRequest { key, value, lease, ..pb::PutRequest::default() };
+    let request = pb::PutRequest {
+        key: key.to_owned().into(),
+        value: key.to_owned().into(),
+        lease,
+        ..pb::PutRequest::default()
+    };
     let response = retry(async || KvClient::new(channel.clone()).put(request.clone()).await).await;
     response.into_inner().header.unwrap().revision
 }
 
 /// Reads all keys at a revision, or at the current one for 0.
 pub async fn range(channel: &Channel, revision: i64) -> Result<pb::RangeResponse, Status> {
-    let key = "\0".into();
-    let range_end = "\0".into();
-    let request = pb::RangeRequest { key, range_end, revision, ..pb::RangeRequest::default() };
+    let request = pb::RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        revision,
+        ..pb::RangeRequest::default()
+    };
     Ok(KvClient::new(channel.clone()).range(request).await?.into_inner())
 }
 

@@ -103,7 +103,8 @@ async fn a_member_without_a_quorum_breaks_the_connections_of_v2_clients() {
 #[test]
 fn idle_clients_cannot_take_all_open_files() {
     let dir = tempfile::tempdir().unwrap();
-    let [clients, metrics] = [(); 2].map(|()| reserve_address());
+    let clients = reserve_address();
+    let metrics = reserve_address();
     let flags = format!(
         "--listen-client-urls http://{clients} --advertise-client-urls http://{clients} \
          --listen-metrics-urls http://{metrics} {TIMERS}"

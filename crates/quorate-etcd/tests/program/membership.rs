@@ -64,13 +64,14 @@ async fn add(dir: &Path, members: &[MemberAddresses], through: &MemberAddresses)
 
 /// Starts a sole founder without data, and checks that the members of its cluster stop it.
 ///
-/// It listens for them for a time that follows from its election timeout. On a busy machine they
-/// can be late, so each attempt gives them more time.
+/// The founder listens for these members for a time that follows from its election timeout. On a
+/// busy machine they can be late, so each attempt has a longer timeout.
 fn assert_founding_fails(member: &MemberAddresses, dir: &Path, flags: &str) {
     for timeout in [400, 3_000, 20_000] {
         let mut program = member.start(dir, &format!("{flags} --election-timeout {timeout}"));
         if program.wait_for_or_end("founded a cluster").is_none() {
-            return program.fails_with(REMEDY);
+            program.fails_with(REMEDY);
+            return;
         }
         drop(program);
         member.wipe(dir);
@@ -134,12 +135,16 @@ async fn the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_e
     a.wipe(dir.path());
     a.start(dir.path(), &format!("{token} {EXISTING}")).fails_with("list the running members");
 
-    others.iter().for_each(|program| program.signal(ProcessSignal::Suspend));
+    for program in &others {
+        program.signal(ProcessSignal::Suspend);
+    }
     let flags = format!("{token} {EXISTING} {} --found-with-majority", initial_cluster(members));
     let mut first = a.start(dir.path(), &flags);
     first.wait_for("cannot join the cluster yet");
     assert_skipped(a).await;
-    others.iter().for_each(|program| program.signal(ProcessSignal::Resume));
+    for program in &others {
+        program.signal(ProcessSignal::Resume);
+    }
     first.wait_for(READY);
     assert_eq!(
         (keys(&connect(&a.client)).await, first.count_lines("founded")),
@@ -195,7 +200,8 @@ async fn health_checks_and_stray_connections_do_not_stop_a_sole_founder() {
             let mut socket = TcpStream::connect(&member.peer).unwrap();
             socket.write_all(message).unwrap();
             // The member can reset the connection at any time.
-            drop((socket.shutdown(Shutdown::Write), socket.read_to_end(&mut Vec::new())));
+            let _ = socket.shutdown(Shutdown::Write);
+            let _ = socket.read_to_end(&mut Vec::new());
         }
         program
     };

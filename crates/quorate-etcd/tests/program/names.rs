@@ -85,9 +85,11 @@ impl NamedHosts {
 
     /// Starts the first members of `NAMES` at these addresses, and waits until they are ready.
     fn found(&self, ips: &[String]) -> Vec<(TestProcess, String)> {
-        NAMES.iter().zip(ips).for_each(|(name, ip)| self.set_name(name, ip, 0));
+        for (name, ip) in NAMES.iter().zip(ips) {
+            self.set_name(name, ip, 0);
+        }
         let mut members: Vec<_> =
-            NAMES.iter().zip(ips).map(|(it, ip)| self.start(it, ip)).collect();
+            NAMES.iter().zip(ips).map(|(name, ip)| self.start(name, ip)).collect();
         for (program, _) in &mut members {
             program.wait_for(READY);
         }
@@ -97,7 +99,8 @@ impl NamedHosts {
 
 /// Returns the duration of a slow lookup. A dead first name server delays each by five seconds.
 ///
-/// A small effort shortens it, but not below the time for which a member waits for a lookup.
+/// A test run with fewer repetitions shortens the duration, but not below the time for which a
+/// member waits for a lookup.
 fn slow_seconds() -> u32 {
     repetitions(6).max(2)
 }
@@ -110,12 +113,15 @@ async fn assert_recovers_from_exchanged_addresses(hosts: &NamedHosts) {
     let mut ips = NAMES.map(|_| free_ip());
     drop(hosts.found(&ips));
     ips.rotate_left(1);
-    let mut members: Vec<_> = NAMES.iter().zip(&ips).map(|(it, ip)| hosts.start(it, ip)).collect();
+    let mut members: Vec<_> =
+        NAMES.iter().zip(&ips).map(|(name, ip)| hosts.start(name, ip)).collect();
     // Each member reaches the next one under the name of the previous one.
     for ((program, _), next) in members.iter_mut().zip(["b", "c", "a"]) {
         program.wait_for(&format!("({next}): check the addresses"));
     }
-    NAMES.iter().zip(&ips).for_each(|(name, ip)| hosts.set_name(name, ip, 0));
+    for (name, ip) in NAMES.iter().zip(&ips) {
+        hosts.set_name(name, ip, 0);
+    }
     for (program, client) in &mut members {
         program.wait_for(READY);
         put(&connect(client), "key", 0).await;

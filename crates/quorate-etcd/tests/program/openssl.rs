@@ -25,7 +25,8 @@ fn the_certificates_of_the_script_work_for_members_and_for_openssl_as_a_client()
         assert_eq!(shell(dir.path(), &command), "");
     }
     let flags = |name| format!("{} {}", initial_cluster(&members), tls_flags(name));
-    let mut programs = members.each_ref().map(|it| it.start(dir.path(), &flags(it.name)));
+    let mut programs =
+        members.each_ref().map(|member| member.start(dir.path(), &flags(member.name)));
     programs[0].wait_for(READY);
     for version in ["-tls1_2", "-tls1_3"] {
         for (name, expected) in [("client", "200 OK"), ("a-peer", "alert unknown ca")] {

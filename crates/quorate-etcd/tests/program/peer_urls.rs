@@ -63,7 +63,7 @@ fn start_at<'a>(
 async fn wait_for_move(cluster: &mut ProcessCluster, url: &str) {
     let is_move = |line: &str| line.contains(MOVED) && line.contains(url);
     let names = cluster.running();
-    wait_until(async || names.iter().any(|it| cluster.process(it).log().lines().any(is_move)))
+    wait_until(async || names.iter().any(|name| cluster.process(name).log().lines().any(is_move)))
         .await;
 }
 
@@ -95,7 +95,9 @@ async fn move_all_members<const N: usize>(names: [&'static str; N]) {
         start_at(&mut cluster, member, &format!("http://{address}"), &old_flags);
     }
     wait_ready(&mut cluster);
-    members.iter_mut().zip(addresses).for_each(|(member, address)| member.peer = address);
+    for (member, address) in members.iter_mut().zip(addresses) {
+        member.peer = address;
+    }
     assert_members(&members).await;
     assert_eq!(keys(&connect(&members[0].client)).await, names);
 }
@@ -209,7 +211,8 @@ impl WriteLoad {
         Self { count, is_stopped, task }
     }
 
-    /// Waits for more acknowledgements. Without a quorum they never come, because the test waits.
+    /// Waits for more acknowledgements. This times out without a quorum, because the test restarts
+    /// no member while it waits.
     async fn assert_progress(&self) {
         let target = self.count.load(Ordering::Relaxed) + 6;
         wait_until(async || self.count.load(Ordering::Relaxed) >= target).await;

@@ -86,7 +86,9 @@ fn a_client_needs_one_of_the_allowed_names() {
         ("a.test", &[]),
         ("other", &["dns"]),
     ];
-    clients.iter().for_each(|(name, names)| create(guarded.path(), name, "ca", leaf(names)));
+    for (name, names) in clients {
+        create(guarded.path(), name, "ca", leaf(names));
+    }
     for (flags, expected) in [
         ("--client-cert-allowed-hostname a.test,x.b.test,10.0.0.1", &["dns", "wild", "ip"][..]),
         ("--client-cert-allowed-hostname *.b.test,*.test", &["wild"]),
@@ -94,7 +96,7 @@ fn a_client_needs_one_of_the_allowed_names() {
     ] {
         let mut program = guarded.start(flags);
         let names = clients.iter().map(|(name, _)| *name);
-        let accepted: Vec<_> = names.filter(|it| guarded.request("ca", it).is_ok()).collect();
+        let accepted: Vec<_> = names.filter(|name| guarded.request("ca", name).is_ok()).collect();
         assert_eq!(accepted, expected, "{flags}");
         program.wait_for("is allowed: allow the name");
     }
@@ -204,8 +206,9 @@ async fn a_member_connects_with_its_separate_certificate() {
         create(dir, "nameless", "ca", leaf_for(&[ClientAuth], &[]));
         create(dir, "other", "ca", leaf(&["other"]));
     };
-    let [nameless, other] = ["nameless", "other"]
-        .map(|it| format!("--peer-client-cert-file {it}.pem --peer-client-key-file {it}.key"));
+    let [nameless, other] = ["nameless", "other"].map(|name| {
+        format!("--peer-client-cert-file {name}.pem --peer-client-key-file {name}.key")
+    });
     wait_ready(&mut start_pair(prepare, [&nameless, &nameless]));
     assert_rejects(start_pair(prepare, ["", ""]), "without clientAuth");
     assert_rejects(start_pair(prepare, ["", &nameless]), "contains neither the name");

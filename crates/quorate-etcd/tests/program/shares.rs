@@ -18,8 +18,9 @@ use super::tls::{client_config, create, leaf, open_stream};
 #[tokio::test]
 async fn the_write_of_a_connection_overtakes_the_flood_of_another() {
     let ([member, _], mut cluster) = start_cluster(["a", "b"], "--election-timeout 5000");
-    let [greedy, other] = [(); 2].map(|()| connect(&member.client));
-    // On a slow machine, a put can time out before the last one has arrived.
+    let greedy = connect(&member.client);
+    let other = connect(&member.client);
+    // Repeat the attempt if a put times out before all have arrived, as on a slow machine.
     wait_until(async || {
         let first = put(&greedy, "first", 0).await;
         cluster.process("b").signal(ProcessSignal::Suspend);

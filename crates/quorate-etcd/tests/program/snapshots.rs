@@ -87,11 +87,12 @@ fn a_database_keeps_everything_at_each_height_of_its_tree() {
 #[test]
 fn a_changed_or_cut_database_is_read_or_rejected_with_its_page() {
     let (head, versions) = content([10, 3_900, 10].into_iter());
-    // Small buckets of etcd are inside the page that lists them.
+    // Change the first `used` bytes of each page. The sample needs more of them, because etcd keeps
+    // small buckets inside the page that lists them.
     for (mut file, used) in [(sample("3.4"), 1_024), (save(&head, &versions), 64)] {
         let whole = load(&file).unwrap();
         let mut rejected = 0;
-        // Small numbers make cycles of pages.
+        // The small byte values are valid page ids, so they create cycles.
         for at in (0..file.len()).filter(|at| at % 4_096 < used) {
             for byte in [0, 2, 4, file[at] ^ 1, 0xff] {
                 let original = std::mem::replace(&mut file[at], byte);
@@ -162,8 +163,7 @@ async fn the_snapshots_of_etcd_keep_their_revisions_versions_and_leases() {
 
 async fn a_backup_of_the_library_and_an_alarm_are_restored() {
     let dir = tempfile::tempdir().unwrap();
-    let [a, b] = ["a", "b"];
-    let [a, b] = [a, b].map(|name| MemberAddresses::new(name, "http"));
+    let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
     let (mut head, versions) = content([1].into_iter());
     head.attributes.extend([quorate_etcd::grpc::alarm_attribute(quorate::NodeId::new(7))]);
     Backup::write(dir.path().join("backup"), &head, versions.into_iter().map(Ok)).unwrap();

@@ -31,13 +31,14 @@ fn get_health(file: &Path) -> String {
     socket.write_all(b"GET /health HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").unwrap();
     let mut response = Vec::new();
     // A listener with TLS can reset the connection.
-    drop(socket.read_to_end(&mut response));
+    let _ = socket.read_to_end(&mut response);
     String::from_utf8_lossy(&response).into_owned()
 }
 
 async fn socket_files_are_served_replaced_after_a_crash_and_removed_at_the_exit() {
     let dir = tempfile::tempdir().unwrap();
-    let files = ["client.sock", "secure:1", "metrics:2", "peer:3"].map(|it| dir.path().join(it));
+    let files =
+        ["client.sock", "secure:1", "metrics:2", "peer:3"].map(|name| dir.path().join(name));
     let client = format!("unix://{}", files[0].display());
     let flags = format!(
         "--listen-client-urls {client},unixs://secure:1 --advertise-client-urls {client} \

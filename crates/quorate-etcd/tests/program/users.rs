@@ -63,7 +63,9 @@ async fn a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum() {
     while let Some(part) = parts.message().await.unwrap() {
         saved.extend(part.blob);
     }
-    assert!(!saved.windows(SECRET_ATTRIBUTE.len()).any(|it| it == SECRET_ATTRIBUTE.as_bytes()));
+    assert!(
+        !saved.windows(SECRET_ATTRIBUTE.len()).any(|window| window == SECRET_ATTRIBUTE.as_bytes())
+    );
     let [original, saved] = [original, saved].map(|file| {
         let mut attributes = DatabaseReader::open(Cursor::new(file)).unwrap().head.attributes;
         attributes.retain(|key, _| key.starts_with(b"auth/"));
@@ -73,7 +75,7 @@ async fn a_user_of_etcd_logs_in_and_saves_a_snapshot_without_a_quorum() {
     assert_eq!(saved, original);
 }
 
-/// The member has the state in which a crash before it applies `auth enable` leaves it.
+/// Root has its role, but authentication is off, as after a crash just before `auth enable`.
 async fn a_member_that_may_have_missed_auth_enable_requires_root() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
@@ -81,9 +83,11 @@ async fn a_member_that_may_have_missed_auth_enable_requires_root() {
     let lost = b.start(dir.path(), &flags);
     let (survivor, channel) = a.start_ready(dir.path(), &flags);
     let mut auth = AuthClient::new(channel.clone());
-    let name = "root".into();
-    let password = "root".into();
-    let user = pb::AuthUserAddRequest { name, password, ..Default::default() };
+    let user = pb::AuthUserAddRequest {
+        name: "root".into(),
+        password: "root".into(),
+        ..Default::default()
+    };
     retry(async || auth.user_add(user.clone()).await).await;
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
     retry(async || auth.user_grant_role(grant.clone()).await).await;

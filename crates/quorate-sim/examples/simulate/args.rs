@@ -115,7 +115,9 @@ mod tests {
     #[test]
     fn options_are_read() {
         let Options { seeds, profiles, .. } = parsed("").unwrap();
-        assert_eq!((seeds, profiles), (0..100, vec![Profile::default()]));
+        assert_eq!(seeds, 0..100);
+        assert_eq!(profiles, [Profile::default()]);
+
         let line = "--seeds 5..9 --profile all --calls=7 --ticks 8 --jobs 3 --keep-going --holders";
         let batch = Options {
             seeds: 5..9,
@@ -128,6 +130,7 @@ mod tests {
             ..Options::default()
         };
         assert_eq!(parsed(line).unwrap(), batch);
+
         let replay = Options {
             replay: Some(7),
             profiles: vec![Profile::Disk],

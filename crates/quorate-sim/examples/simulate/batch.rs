@@ -41,6 +41,8 @@ pub(crate) fn run(options: &Options, mut on_result: impl FnMut(SeedRun, RunResul
             scope.spawn(move || work.run_worker(&sender));
         }
         drop(sender);
+
+        // The results arrive in any order. Each one waits here until all earlier runs have ended.
         let mut finished = BTreeMap::new();
         let mut next_number = 0;
         for (number, result) in receiver {

@@ -90,7 +90,9 @@ fn replay(seed: u64, options: &Options) -> ExitCode {
         return ExitCode::from(EXIT_INVALID_ARGUMENTS);
     }
     if options.trace {
-        events.iter().for_each(|event| print(&format!("{event}\n")));
+        for event in events {
+            print(&format!("{event}\n"));
+        }
     }
     match result {
         Ok(report) => {
@@ -156,9 +158,9 @@ mod tests {
         let command = batch::new_run(job, &options).command();
         let (_, arguments) = command.split_once(" -- ").unwrap();
         let parsed = args::parse(arguments.split_whitespace().map(str::to_owned));
-        let replay = Some(7);
-        let profiles = vec![Profile::Disk];
-        assert_eq!(parsed.unwrap(), Options { replay, profiles, trace: true, ..options });
+        let expected =
+            Options { replay: Some(7), profiles: vec![Profile::Disk], trace: true, ..options };
+        assert_eq!(parsed.unwrap(), expected);
     }
 
     /// Each line has a name, a seed and options. Most of these runs detect an injected bug.

@@ -19,13 +19,30 @@ pub(crate) struct Summary {
     options: Options,
     started: Instant,
     runs: u64,
-    failed: Vec<(SeedRun, String)>,
+    failed: Vec<FailedRun>,
     sums: RunTotals,
     faults: BTreeMap<Fault, u64>,
-    /// For each rare path, how often it was reached and in how many runs.
-    paths: BTreeMap<RarePath, (u64, u64)>,
-    /// The longest recovery from faults in ticks, and the run in which it happened.
-    slowest_recovery: Option<(u64, SeedRun)>,
+    paths: BTreeMap<RarePath, PathCount>,
+    slowest_recovery: Option<Recovery>,
+}
+
+struct FailedRun {
+    job: SeedRun,
+    message: String,
+}
+
+/// How often a rare path was reached, and in how many runs.
+#[derive(Clone, Copy, Default)]
+struct PathCount {
+    times: u64,
+    runs: u64,
+}
+
+/// The time that a run needed to recover from its faults.
+#[derive(Clone, Copy)]
+struct Recovery {
+    ticks: u64,
+    job: SeedRun,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -65,18 +82,18 @@ impl Summary {
             *self.faults.entry(*fault).or_default() += count;
         }
         for (path, count) in &report.paths {
-            let (times, runs) = self.paths.entry(*path).or_default();
-            *times += count;
-            *runs += 1;
+            let total = self.paths.entry(*path).or_default();
+            total.times += count;
+            total.runs += 1;
         }
-        if self.slowest_recovery.is_none_or(|(ticks, _)| ticks < report.recovery_ticks) {
-            self.slowest_recovery = Some((report.recovery_ticks, job));
+        if self.slowest_recovery.is_none_or(|slowest| slowest.ticks < report.recovery_ticks) {
+            self.slowest_recovery = Some(Recovery { ticks: report.recovery_ticks, job });
         }
     }
 
     pub(crate) fn add_failed(&mut self, job: SeedRun, message: String) {
         self.runs += 1;
-        self.failed.push((job, message));
+        self.failed.push(FailedRun { job, message });
     }
 
     pub(crate) fn has_failures(&self) -> bool {
@@ -105,7 +122,7 @@ impl Summary {
         let mut text = self.format_counts();
         text += &self.table_of_faults();
         text += &self.table_of_paths();
-        for (SeedRun { seed, profile }, message) in &self.failed {
+        for FailedRun { job: SeedRun { seed, profile }, message } in &self.failed {
             let _ = writeln!(text, "FAILED: seed {seed}, {profile}: {message}");
         }
         if self.misses_paths() {
@@ -134,7 +151,7 @@ impl Summary {
             let _ = writeln!(text, "{count:>12}  {name}");
         }
         let _ = writeln!(text, "{:>12}  of simulated time", format_duration(duration));
-        if let Some((ticks, SeedRun { seed, profile })) = self.slowest_recovery {
+        if let Some(Recovery { ticks, job: SeedRun { seed, profile } }) = self.slowest_recovery {
             let message = "ticks until the slowest recovery from faults";
             let _ = writeln!(text, "{ticks:>12}  {message} (seed {seed}, {profile})");
         }
@@ -164,7 +181,7 @@ impl Summary {
         let mut text = "\nrare paths: count, runs\n".to_owned();
         for path in self.reachable_paths() {
             let _ = match self.paths.get(path) {
-                Some((times, runs)) => writeln!(text, "{times:>12}  {runs:>6}  {path}"),
+                Some(PathCount { times, runs }) => writeln!(text, "{times:>12}  {runs:>6}  {path}"),
                 None => writeln!(text, "never reached         {path}"),
             };
         }
@@ -208,16 +225,18 @@ impl Summary {
             (named(fault), json!(self.faults.get(fault).copied().unwrap_or_default()))
         });
         let paths = self.reachable_paths().map(|path| {
-            let (times, runs) = self.paths.get(path).copied().unwrap_or_default();
+            let PathCount { times, runs } = self.paths.get(path).copied().unwrap_or_default();
             (named(path), json!({ "times": times, "runs": runs }))
         });
-        let failed = self.failed.iter().map(|(SeedRun { seed, profile }, message)| {
-            json!({ "seed": seed, "profile": named(profile), "what": message })
+        let failed = self.failed.iter().map(|FailedRun { job, message }| {
+            json!({ "seed": job.seed, "profile": named(&job.profile), "what": message })
         });
+        let profiles = self.options.profiles.iter().map(ToString::to_string);
         let speed = self.measure_speed();
+
         let object = json!({
             "seeds": { "from": self.options.seeds.start, "to": self.options.seeds.end },
-            "profiles": self.options.profiles.iter().map(|it| named(it)).collect::<Vec<_>>(),
+            "profiles": profiles.collect::<Vec<_>>(),
             "runs": self.runs,
             "failed": failed.collect::<Vec<_>>(),
             "calls": { "all": calls, "answered": succeeded, "unknown": unknown },
@@ -241,6 +260,7 @@ impl Summary {
     }
 }
 
+/// The real time that a batch has taken, and its seeds, calls, ticks and events per second.
 struct Speed {
     seconds: f64,
     threads: usize,

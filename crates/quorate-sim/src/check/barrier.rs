@@ -31,9 +31,8 @@ pub struct BarrierRounds {
 /// Returns whether the key was absent at any of these revisions.
 pub fn was_absent(model: &Model, key: &[u8], when: RangeInclusive<Revision>) -> bool {
     let is_absent = |at| model.last(key, at).is_none_or(|change| change.kv.is_none());
-    let changes = model.between(when.clone()).iter();
-    is_absent(*when.start())
-        || changes.clone().any(|change| change.key == key && change.kv.is_none())
+    let mut changes = model.between(when.clone()).iter();
+    is_absent(*when.start()) || changes.any(|change| change.key == key && change.kv.is_none())
 }
 
 impl BarrierRounds {
@@ -53,6 +52,7 @@ impl BarrierRounds {
         else {
             return Err(format!("REC-38: no participant entered {name:?} at {since}"));
         };
+
         let ready = [&name[..], b"/ready"].concat().into();
         let mut opened = model.generations(ready).map(|(created, _)| created.at.0);
         let round =
@@ -60,6 +60,7 @@ impl BarrierRounds {
         let Some(round) = round else {
             return Err(format!("REC-38: {name:?} has not opened since {since}"));
         };
+
         let is_present = |created: &Change, deleted_at: Option<Revision>| {
             created.at.0 < round && deleted_at.is_none_or(|deleted_at| deleted_at > round)
         };
@@ -71,6 +72,7 @@ impl BarrierRounds {
                 "REC-38: {name:?} opened at {round} with {present} of {count} participants"
             ));
         }
+
         let id = BarrierRound { name: name.clone(), opened_at: round };
         let entered = self.entered.entry(id.clone()).or_default();
         entered.insert(since);

@@ -53,11 +53,12 @@ impl BoundsChecker {
     fn on_iteration(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         let member = self.members.entry(node).or_default();
         let retained = core.inspector().retained_log();
-        member.was_sending |= retained.is_some_and(|it| it.outgoing_transfers > 0);
+        member.was_sending |= retained.is_some_and(|log| log.outgoing_transfers > 0);
         if let Some(countdown) = member.countdown.checked_sub(1) {
             member.countdown = countdown;
             return Ok(());
         }
+
         member.countdown = CHECK_INTERVAL - 1;
         if let Some(retained) = retained {
             member.check_retained_log(node, &retained)?;
@@ -83,6 +84,7 @@ impl BoundsState {
         if std::mem::replace(&mut self.snapshot_index_seen, snapshot_index) != snapshot_index {
             self.may_keep_more = was_sending;
         }
+
         // The log of a member that joins is empty until it receives a snapshot.
         let kept =
             if base.get() == 0 { 0 } else { snapshot_index.get().saturating_sub(base.get()) };
@@ -92,6 +94,7 @@ impl BoundsState {
                  memory: {kept} (limit {max_catchup_entries})"
             ));
         }
+
         if log_bytes >= snapshot_log_bytes && !is_snapshot_in_progress {
             return Err(format!(
                 "member {node} has not started a snapshot: {log_bytes} bytes of entries since the \
@@ -103,10 +106,12 @@ impl BoundsState {
 }
 
 fn check_limits(node: NodeId, sizes: &[BoundedSize]) -> CheckOutcome {
-    let over = sizes.iter().find(|size| size.value > size.limit);
-    over.map_or(Ok(()), |BoundedSize { name, value, limit }| {
-        Err(format!("member {node} exceeds a limit: {value} {name} (limit {limit})"))
-    })
+    for BoundedSize { name, value, limit } in sizes {
+        if value > limit {
+            return Err(format!("member {node} exceeds a limit: {value} {name} (limit {limit})"));
+        }
+    }
+    Ok(())
 }
 
 impl Checker for BoundsChecker {

@@ -48,11 +48,15 @@ impl<C: Checker + Default> Checker for PerCluster<C> {
     }
 
     fn on_disk_damaged(&mut self, node: NodeId) {
-        self.checkers.values_mut().for_each(|checker| checker.on_disk_damaged(node));
+        for checker in self.checkers.values_mut() {
+            checker.on_disk_damaged(node);
+        }
     }
 
     fn on_disk_replaced(&mut self, node: NodeId) {
-        self.checkers.values_mut().for_each(|checker| checker.on_disk_replaced(node));
+        for checker in self.checkers.values_mut() {
+            checker.on_disk_replaced(node);
+        }
     }
 
     fn on_retired(&mut self, node: NodeId, error: &Error) -> CheckOutcome {
@@ -60,10 +64,13 @@ impl<C: Checker + Default> Checker for PerCluster<C> {
     }
 
     fn end(&mut self, members: &[(NodeId, &Core)]) -> CheckOutcome {
-        self.checkers.iter_mut().try_for_each(|(cluster, checker)| {
+        for (cluster, checker) in &mut self.checkers {
             let mut own = members.to_vec();
             own.retain(|(_, core)| core.address().cluster == *cluster);
-            if own.is_empty() { Ok(()) } else { checker.end(&own) }
-        })
+            if !own.is_empty() {
+                checker.end(&own)?;
+            }
+        }
+        Ok(())
     }
 }

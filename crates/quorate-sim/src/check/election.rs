@@ -20,7 +20,7 @@ use super::model::Model;
 use crate::checker::CheckOutcome;
 use quorate::Revision;
 
-/// The fencing token of the leader and the value that it proclaims, or `None` if there is none.
+/// The fencing token of the leader and the value that it proclaims, or `None` without a leader.
 pub type ObservedLeader = Option<(Revision, Bytes)>;
 
 /// The states of an election that one observer has returned.
@@ -33,29 +33,29 @@ pub struct ObserverHistory {
     since: Revision,
     /// The states in the order in which the observer returned them. `None` stands for a report of
     /// skipped changes.
-    all: Vec<Option<ObservedLeader>>,
+    states: Vec<Option<ObservedLeader>>,
 }
 
 impl ObserverHistory {
     pub fn new(directory: Bytes, since: Revision) -> Self {
-        Self { directory, since, all: Vec::new() }
+        Self { directory, since, states: Vec::new() }
     }
 
     /// Adds a state, or `None` for a report of skipped changes.
     pub fn push(&mut self, state: Option<ObservedLeader>) {
-        self.all.push(state);
+        self.states.push(state);
     }
 
     /// Returns whether the observer watches `directory`, but its latest state is not `leader`.
     pub fn missing(&self, directory: &[u8], leader: &ObservedLeader) -> bool {
-        self.directory == directory && self.all.last() != Some(&Some(leader.clone()))
+        self.directory == directory && self.states.last() != Some(&Some(leader.clone()))
     }
 
     /// Checks that the returned states match the history in the reference model.
     pub fn check(&self, model: &Model) -> CheckOutcome {
         let all = leader_changes(model, &self.directory);
         let mut from = all.partition_point(|(at, _)| *at <= self.since).saturating_sub(1);
-        for segment in self.all.split(Option::is_none) {
+        for segment in self.states.split(Option::is_none) {
             let seen: Vec<&ObservedLeader> = segment.iter().flatten().collect();
             let later = all.get(from..).unwrap_or_default();
             let matches = |part: &[(Revision, ObservedLeader)]| {
@@ -89,6 +89,7 @@ fn leader_changes(model: &Model, directory: &[u8]) -> Vec<(Revision, ObservedLea
             all.push((at, now));
         }
     };
+
     for change in model.between(at..=model.revision()) {
         if !change.key.starts_with(directory) {
             continue;
@@ -98,7 +99,9 @@ fn leader_changes(model: &Model, directory: &[u8]) -> Vec<(Revision, ObservedLea
             at = change.at.0;
         }
         match &change.kv {
-            Some(kv) => drop(candidates.insert((kv.create, &change.key), &kv.value)),
+            Some(kv) => {
+                candidates.insert((kv.create, &change.key), &kv.value);
+            }
             None => candidates.retain(|(_, key), _| **key != change.key),
         }
     }

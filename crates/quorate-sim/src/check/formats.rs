@@ -5,20 +5,21 @@
 //! - Until then, no command, envelope or file has that format (`BST-26`).
 //! - A release refuses a directory or halts only if the format is outside its range (`BST-27`).
 //!
-//! `world/releases.rs` checks that a release that refuses a directory has not changed it.
+//! `announcements.rs` checks the announcements, for the replay.
+//! `world/open.rs` checks that a release that refuses a directory has not changed it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::node::SimNode;
-use quorate::internals::{
-    Command, CommandResponse, Core, EntryKind, Member, StateMachine, TRIAL_FORMAT, encoded_format,
-    encoded_raise,
-};
+use quorate::internals::{Core, EntryKind, TRIAL_FORMAT, encoded_format, encoded_raise};
 use quorate::{Format, FormatRange, Index, NodeId};
 
-/// Checks the use of formats. Only one cluster of a simulation can rise, so all share this checker.
+/// Checks the use of formats.
+///
+/// All clusters of a simulation share this checker, because the format can rise in only one
+/// cluster.
 #[derive(Debug, Default)]
 pub struct FormatChecker {
     /// Whether a machine has run another release. Until then, there is only one format.
@@ -27,7 +28,7 @@ pub struct FormatChecker {
     newest: Format,
     /// The last index in the log of each machine.
     scanned: BTreeMap<NodeId, Index>,
-    /// The highest index at which any log has had a raise.
+    /// The highest index at which any log has had a command that raises the format.
     last_raise: Option<Index>,
     /// The index at which the format must have risen, according to a member that has stopped.
     ///
@@ -47,6 +48,7 @@ impl FormatChecker {
                  format {format}"
             ));
         }
+
         let scanned = self.scanned.insert(node, view.last().index).unwrap_or_default();
         let new = view.log.entries.iter_from(scanned.next().get());
         for entry in new.filter(|entry| entry.kind == EntryKind::Normal) {
@@ -90,7 +92,7 @@ impl Checker for FormatChecker {
         match *event {
             _ if !self.has_releases => Ok(()),
             MemberEvent::Ended { node } => {
-                let machine = clocks.nodes.iter().find(|it| it.id == node);
+                let machine = clocks.nodes.iter().find(|machine| machine.id == node);
                 self.check_files(machine.expect("the machine exists"))
             }
             _ => event.core().map_or(Ok(()), |(node, core)| self.observe(node, core)),
@@ -115,40 +117,5 @@ impl Checker for FormatChecker {
             return Ok(());
         }
         Err(format!("BST-27: a release with {release} stops, but the format is {}", self.newest))
-    }
-}
-
-/// The announcements in the log, which the replay passes in entry by entry.
-#[derive(Debug, Default)]
-pub struct AnnouncedFormats(BTreeMap<NodeId, FormatRange>);
-
-impl AnnouncedFormats {
-    /// Checks the command of the member `from`, which `machine` has applied in the format `before`.
-    pub fn on_applied(
-        &mut self,
-        machine: &StateMachine,
-        before: Format,
-        from: NodeId,
-        command: &Command,
-        response: &CommandResponse,
-    ) -> CheckOutcome {
-        if let (Command::Announce(announced), CommandResponse::Announced) = (command, response) {
-            let formats = &announced.formats;
-            self.0.insert(from, *formats);
-        }
-        let format = machine.format();
-        if format == before {
-            return Ok(());
-        }
-        if *command != (Command::RaiseFormat { format }) || format.get() != before.get() + 1 {
-            return Err(format!("BST-26: {command:?} changes format {before} to {format}"));
-        }
-        // The replay lacks the entries from before the cluster has opened.
-        let last = |member: &Member| self.0.get(&member.id).copied().or(member.formats);
-        let mut bound = machine.members().iter().filter(|member| member.incarnation.is_some());
-        match bound.find(|member| !last(member).is_some_and(|it| it.contains(format))) {
-            Some(member) => Err(format!("BST-26: the format rises to {format} without {member:?}")),
-            None => Ok(()),
-        }
     }
 }

@@ -58,14 +58,17 @@ impl LifecycleChecker {
             }
             self.clusters.insert(cluster, ObservedCluster::default());
         }
+
         let directory = self.directories.entry(machine.id).or_default();
         let status = core.status();
         if status.state == MemberState::Searching && directory.has_files {
             return Err("invariant 14: a directory with data opens as an empty one".to_owned());
         }
+
         // A node that was interrupted while it created a new member may have set its old state
         // aside. Forget that state if the node opens without it.
-        let has_no_state = status.last_index.get() == 0 && status.state != MemberState::Healing;
+        let has_no_state =
+            status.raft.last_index.get() == 0 && status.state != MemberState::Healing;
         if !directory.has_files && has_no_state {
             directory.state_of = None;
             directory.is_open = false;
@@ -88,6 +91,7 @@ impl LifecycleChecker {
             }
             return Ok(());
         }
+
         directory.has_files = true;
         let members = machine.members();
         if members.get(own.node).is_none() {
@@ -97,12 +101,15 @@ impl LifecycleChecker {
         directory.is_open = members.is_open();
         if members.version() > cluster.version {
             cluster.version = members.version();
-            cluster.bound.extend(members.iter().filter_map(|it| Some((it.id, it.incarnation?))));
+            cluster
+                .bound
+                .extend(members.iter().filter_map(|member| Some((member.id, member.incarnation?))));
             cluster.current = members.iter().map(|member| member.id).collect();
         }
         cluster.check_opening(core)
     }
 
+    /// Checks the plan of a node that is about to create a new member in its directory.
     fn on_creating(&mut self, node: &SimNode, plan: &MemberPlan, all: &[SimNode]) -> CheckOutcome {
         let old = *self.directories.entry(node.id).or_default();
         let id = plan.identity.node;
@@ -111,6 +118,7 @@ impl LifecycleChecker {
         if old.state_of.is_some() && !is_set_aside {
             return Err(format!("invariant 14: member {id} deletes the data of its predecessor"));
         }
+
         if plan.genesis.members.is_empty() {
             let bound = self.clusters.get(&cluster).map(|cluster| &cluster.bound);
             if !bound.is_some_and(|bound| bound.contains(&(id, plan.identity.incarnation))) {
@@ -143,8 +151,11 @@ impl LifecycleChecker {
         if !founder.settings.found_if_all_empty {
             return Err("invariant 10: a cluster begins without a call".to_owned());
         }
+
         let seeds = &founder.settings.seeds;
-        for seed in all.iter().filter(|it| seeds.iter().any(|seed| it.is_behind_seed(seed))) {
+        for seed in
+            all.iter().filter(|machine| seeds.iter().any(|seed| machine.is_behind_seed(seed)))
+        {
             let problem = match self.directories.get(&seed.id) {
                 None => "has never answered",
                 Some(directory) if directory.state_of.is_some() => "has data",
@@ -185,7 +196,8 @@ impl Checker for LifecycleChecker {
     }
 
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
-        let machine = |id| clocks.nodes.iter().find(|it| it.id == id).expect("the machine exists");
+        let machine =
+            |id| clocks.nodes.iter().find(|machine| machine.id == id).expect("the machine exists");
         match *event {
             MemberEvent::Opened { node, core } => {
                 self.on_opened(machine(node), core)?;
@@ -212,11 +224,15 @@ impl Checker for LifecycleChecker {
 
     fn on_disk_replaced(&mut self, node: NodeId) {
         let directory = ObservedDirectory { is_replaced: true, ..ObservedDirectory::default() };
-        self.directories.entry(node).and_modify(|old| *old = directory);
+        if let Some(old) = self.directories.get_mut(&node) {
+            *old = directory;
+        }
     }
 
     fn on_retired(&mut self, node: NodeId, error: &Error) -> CheckOutcome {
-        if error.is_data_lost() && !self.directories.get(&node).is_some_and(|it| it.is_replaced) {
+        if error.is_data_lost()
+            && !self.directories.get(&node).is_some_and(|directory| directory.is_replaced)
+        {
             return Err(format!("invariant 11: a member with intact data halts: {error}"));
         }
         Ok(())

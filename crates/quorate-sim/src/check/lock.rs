@@ -91,8 +91,9 @@ impl HoldMode {
 
     /// Returns whether the older entry `key` conflicts with an entry of this mode.
     fn conflicts_with(self, name: &QueueName, key: &[u8]) -> bool {
-        let reads = key.get(name.directory().len()..).is_some_and(|it| it.starts_with(b"read/"));
-        self != Self::Shared || !reads
+        let is_reader =
+            key.get(name.directory().len()..).is_some_and(|rest| rest.starts_with(b"read/"));
+        self != Self::Shared || !is_reader
     }
 }
 
@@ -132,8 +133,9 @@ impl WaitQueues {
         check_could_hold(model, name, mode, key, token)?;
         let acquired = self.acquired.entry(name.clone()).or_default();
         let mut later = acquired.range(token..);
-        let wrong = later.find(|(other, with)| {
-            **other == token || (!is_excused && !HoldMode::may_all_hold(&[mode, **with]))
+        let wrong = later.find(|(other_token, other_mode)| {
+            **other_token == token
+                || (!is_excused && !HoldMode::may_all_hold(&[mode, **other_mode]))
         });
         if let Some((before, _)) = wrong {
             return Err(format!("REC-14: token {token} of {name:?} was returned after {before}"));
@@ -184,9 +186,10 @@ impl WaitQueues {
             if seen.insert(&kv.value, at).is_some() {
                 return Err(format!("INV-6: {:?} was written twice", kv.value));
             }
+
             let before = newest.entry(name).or_default();
-            let is_wrong = |it: &&(Revision, HoldMode)| {
-                it.0 > *token && !HoldMode::may_all_hold(&[it.1, *mode])
+            let is_wrong = |(earlier_token, earlier_mode): &&(Revision, HoldMode)| {
+                earlier_token > token && !HoldMode::may_all_hold(&[*earlier_mode, *mode])
             };
             if let Some((before, _)) = before.iter().find(is_wrong) {
                 return Err(format!(
@@ -202,6 +205,7 @@ impl WaitQueues {
                 ));
             }
         }
+
         for (value, write) in &self.writes {
             let exists = seen.contains_key(&value[..]);
             if write.written.is_some_and(|written| written != exists) {
@@ -245,6 +249,7 @@ fn check_could_hold(
     let Some(own) = own else {
         return Err(format!("REC-5: no key of {name:?} was created at {token}"));
     };
+
     // The number of older entries only decreases, so it is lowest just before the key's deletion.
     before.retain(|(_, deleted_at)| {
         deleted_at.is_none_or(|deleted_at| own.is_some_and(|own| deleted_at >= own))

@@ -83,15 +83,18 @@ impl CommittedLog {
                  entry of term {term} there"
             )),
             None if index < self.terms.base().index => Ok(()),
-            None if self.terms.put(entry) => {
+            None => {
+                let is_stored = self.terms.put(entry);
+                if !is_stored {
+                    return Err(format!(
+                        "member {node} has a snapshot at entry {index}, but no entry after {} was \
+                         ever committed",
+                        self.terms.last().index
+                    ));
+                }
                 self.highest.insert(now, index);
                 Ok(())
             }
-            None => Err(format!(
-                "member {node} has a snapshot at entry {index}, but no entry after {} was ever \
-                 committed",
-                self.terms.last().index
-            )),
         }
     }
 
@@ -139,11 +142,12 @@ struct SyncedDisk {
 
 impl LogChecker {
     fn on_opened(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
-        let (id, Some(view)) = (core.address().node, &core.inspect()) else {
+        let Some(view) = &core.inspect() else {
             // `lifecycle.rs` checks that the node has a reason not to use its data.
             self.on_disk_replaced(node);
             return Ok(());
         };
+
         let before = self.members.get(&node).filter(|member| !member.disk.removed);
         let damaged = before.is_some_and(|member| member.disk.damaged);
         let base = view.log.base;
@@ -157,14 +161,16 @@ impl LogChecker {
                 disk.log.term(base.index) != Some(base.term) && base.index > disk.log.base().index;
             installed = if received { base.index } else { disk.installed };
         }
+
         let mut term = base.term;
         for entry in view.log.entries.iter() {
-            self.known.record_entries(node, Some(term), entry)?;
+            self.known.record_entry(node, Some(term), entry)?;
             term = entry.term;
         }
+
         let log = TermLog::of(view);
         let stored_vote = TermAndVote::written(&view.log.written_hard_state);
-        let mut member = MemberLog::new(id, view, log, stored_vote);
+        let mut member = MemberLog::new(core.address().node, view, log, stored_vote);
         member.commit = view.log.commit;
         member.disk.installed = installed;
         member.disk.damaged = damaged;
@@ -192,7 +198,7 @@ impl LogChecker {
     fn check_iteration(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         let Some(view) = core.inspect() else { return Ok(()) };
         let active = core.has_unapplied().then(|| core.inspector().active_conf());
-        self.on_iteration(node, &ReplicaView { conf: active.as_ref().unwrap_or(view.conf), ..view })
+        self.check_view(node, &ReplicaView { conf: active.as_ref().unwrap_or(view.conf), ..view })
     }
 
     /// Checks that a member that opens has recovered everything that was synced.
@@ -203,14 +209,16 @@ impl LogChecker {
         view: &ReplicaView<'_>,
     ) -> CheckOutcome {
         if incarnation != view.incarnation {
-            let was = incarnation;
-            let is = view.incarnation;
-            return Err(format!("its directory was replaced: incarnation {was} is now {is}"));
+            return Err(format!(
+                "its directory was replaced: incarnation {incarnation} is now {}",
+                view.incarnation
+            ));
         }
         let stored_vote = TermAndVote::written(&view.log.written_hard_state);
         if let Some(violation) = stored_vote.violation_of(disk.stored_vote) {
             return Err(format!("{violation}, but its disk contained {}", disk.stored_vote));
         }
+
         let base = view.log.base;
         let begin = disk.log.base();
         // An opened or received snapshot is durable. The member may open an older snapshot only if
@@ -223,18 +231,16 @@ impl LogChecker {
         if base.index > begin.index && disk.log.term(base.index) != Some(base.term) {
             // The log starts at a received snapshot whose installation was not synced yet. The
             // previous log was shorter, or had different entries from this position on.
-            let known = self.committed.terms.contains(base);
+            if self.committed.terms.contains(base) {
+                return Ok(());
+            }
             let text = "its snapshot ends at an entry that was never committed";
-            return if known {
-                Ok(())
-            } else {
-                Err(format!("{text}: {} of term {}", base.index, base.term))
-            };
+            return Err(format!("{text}: {} of term {}", base.index, base.term));
         }
         check_synced_entries(disk, view, begin.index.max(base.index))
     }
 
-    fn on_iteration(&mut self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
+    fn check_view(&mut self, node: NodeId, view: &ReplicaView<'_>) -> CheckOutcome {
         let Some(member) = self.members.get_mut(&node) else {
             return Err(format!("member {node} ran an iteration, but has never opened"));
         };
@@ -242,6 +248,7 @@ impl LogChecker {
         if let Some(violation) = vote_state.violation_of(member.vote_state) {
             return Err(format!("the state of member {node} went back: {violation}"));
         }
+
         let commit = view.log.commit;
         let applied = view.applied.index;
         member.check_indexes(node, view)?;
@@ -251,12 +258,14 @@ impl LogChecker {
         {
             member.disk.replacing.push_back(LogPosition { index: new, term });
         }
+
         let since = std::mem::replace(&mut member.commit, commit);
         let role = std::mem::replace(&mut member.role, view.log.role);
         let elected = view.log.role == RaftRole::Leader
             && (role != RaftRole::Leader || vote_state.term != member.vote_state.term);
         let has_applied_more = std::mem::replace(&mut member.applied, applied) != applied;
         member.vote_state = vote_state;
+
         self.record_entries(node, view, new)?;
         if commit > self.committed.terms.last().index {
             self.check_commit_quorum(node, view)?;
@@ -271,8 +280,10 @@ impl LogChecker {
         if elected {
             self.check_new_leader(node, view)?;
         }
+
         // Update this last: the checks above may need the configuration before a change.
-        if let Some(member) = self.members.get_mut(&node).filter(|it| it.conf != *view.conf) {
+        if let Some(member) = self.members.get_mut(&node).filter(|member| member.conf != *view.conf)
+        {
             member.conf.clone_from(view.conf);
         }
         Ok(())
@@ -290,7 +301,7 @@ impl LogChecker {
             // new term is on disk. Until then it sends no entries to other members (R4), so after a
             // crash it may write different entries with the same index and term.
             if entry.term <= member.disk.stored_vote.term {
-                self.known.record_entries(node, before, entry)?;
+                self.known.record_entry(node, before, entry)?;
             }
             if !member.log.put(entry.position()) {
                 return Err(format!("member {node} has a gap before entry {}", entry.index));
@@ -333,6 +344,7 @@ impl LogChecker {
             ));
         }
         self.check_vote_quorum(node, view)?;
+
         let Some(LogPosition { index, term: entry_term }) = self.committed.before(term) else {
             return Ok(());
         };
@@ -364,22 +376,27 @@ impl LogChecker {
                 disk.log.start_after(base);
                 disk.installed = metadata.index;
             }
+
             let first = write.entries.first();
-            let replaces = first.is_some_and(|first| first.index <= disk.log.last().index);
             let terms = &self.committed.terms;
-            let last_common =
-                replaces.then(|| terms.last_common_index(&disk.log, Index::new(u64::MAX)));
+            // A write that overwrites entries must keep the last committed entry on this disk.
+            let replaces = first.is_some_and(|first| first.index <= disk.log.last().index);
+            let last_common = if replaces {
+                terms.last_common_index(&disk.log, Index::new(u64::MAX))
+            } else {
+                None
+            };
             if let Some(first) = first {
                 disk.mark_synced(first.position());
             }
             for entry in &write.entries {
                 let before = disk.log.term(Index::new(entry.index.get().saturating_sub(1)));
-                self.known.record_entries(node, before, entry)?;
+                self.known.record_entry(node, before, entry)?;
                 if !disk.log.put(entry.position()) {
                     return Err(format!("member {node} wrote entry {} after a gap", entry.index));
                 }
             }
-            if let Some(last_common) = last_common.flatten()
+            if let Some(last_common) = last_common
                 && let Some(term) = terms.term(last_common)
                 && !disk.log.contains(LogPosition { index: last_common, term })
             {
@@ -389,6 +406,7 @@ impl LogChecker {
                      {term}: its log now ends at {last} of term {last_term}"
                 ));
             }
+
             if let Some(state) = &write.hard_state {
                 let stored_vote = TermAndVote::written(state);
                 if let Some(violation) = stored_vote.violation_of(disk.stored_vote) {

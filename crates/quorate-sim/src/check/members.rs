@@ -81,6 +81,7 @@ struct ObservedNode {
     id: NodeId,
     /// The version of the member list and the number of installed snapshots at the last check.
     checked: Option<(Index, u64)>,
+    /// The last entry in the node's log at the last check.
     last: LogPosition,
     /// The version of the node's view at the last check.
     believed: Option<Index>,
@@ -97,15 +98,18 @@ impl MembersChecker {
         if self.lost.contains(&id) && is_active(core) {
             return Err(format!("invariant 11: member {id} takes part without its data"));
         }
+
         let view = core.inspector().known_view();
         let has_new_view = observed.believed.replace(view.version) != Some(view.version);
         let current = Some((members.version(), core.inspector().counters().installed_snapshots));
         let is_new = std::mem::replace(&mut observed.checked, current) != current;
         let last = core.inspect().map(|view| view.last()).unwrap_or_default();
-        let last = std::mem::replace(&mut observed.last, last);
+        let previous_last = std::mem::replace(&mut observed.last, last);
         observed.iterations += 1;
-        // The status is too slow for each iteration of a busy member.
-        if is_new || observed.iterations.is_multiple_of(if core.has_leader() { 16 } else { 4 }) {
+
+        // Building a status is too slow to repeat in every iteration of a busy member.
+        let status_interval = if core.has_leader() { 16 } else { 4 };
+        if is_new || observed.iterations.is_multiple_of(status_interval) {
             check_obstacle(core)?;
         }
         if is_new && !members.is_empty() {
@@ -115,7 +119,7 @@ impl MembersChecker {
         if has_new_view {
             self.check_view(view)?;
         }
-        self.check_leader(core, last)
+        self.check_leader(core, previous_last)
     }
 
     /// Records and checks the entries that this member commits or applies before any other.
@@ -129,8 +133,11 @@ impl MembersChecker {
         let new = view.log.entries.iter_from(self.committed.next().get());
         for entry in new.take_while(|entry| entry.index <= view.log.commit) {
             self.committed = entry.index;
-            self.membership_entries.extend(concerns_members(entry).then_some(entry.index));
+            if concerns_members(entry) {
+                self.membership_entries.insert(entry.index);
+            }
         }
+
         if view.applied.index <= self.applied {
             return Ok(());
         }
@@ -163,11 +170,14 @@ impl MembersChecker {
                 ));
             }
         }
-        if let Some(member) = members.iter().find(|it| it.learner == conf.is_voter(it.id)) {
+        if let Some(member) =
+            members.iter().find(|member| member.learner == conf.is_voter(member.id))
+        {
             return Err(format!(
                 "invariant 3: the member list has {member:?}, but Raft's configuration is {conf:?}"
             ));
         }
+
         let version = members.version();
         let view = members.view();
         let newest = self.views.range(..=applied).next_back().map(|(version, _)| *version);
@@ -244,12 +254,14 @@ fn check_readiness(core: &Core) -> CheckOutcome {
     Ok(())
 }
 
-/// Checks the learners that a request has chosen, unless the list has changed since.
+/// Checks that the pending change promotes only learners that may vote.
+///
+/// Skips the check if the member list has changed since the request.
 fn check_candidates(members: &Membership) -> CheckOutcome {
     let fresh = members.pending().filter(|pending| pending.requested_at > members.version());
     let promoted = fresh.into_iter().flat_map(|pending| pending.change.promoted());
     let mut chosen = promoted.filter_map(|id| members.get(*id));
-    match chosen.find(|it| it.candidacy.never_votes || it.candidacy.is_closing) {
+    match chosen.find(|member| member.candidacy.never_votes || member.candidacy.is_closing) {
         Some(member) => Err(format!("invariant 18: the leader gives a vote to {member:?}")),
         None => Ok(()),
     }
@@ -287,13 +299,13 @@ impl Checker for MembersChecker {
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome {
         match *event {
             MemberEvent::Opened { node, core } => {
-                self.has_autopilot |= clocks.nodes.iter().any(|it| it.settings.autopilot);
+                self.has_autopilot |= clocks.nodes.iter().any(|machine| machine.settings.autopilot);
                 self.machines.entry(node).or_default().checked = None;
-                self.record_synced(core.address().node, core.status().last_index);
+                self.record_synced(core.address().node, core.status().raft.last_index);
                 self.observe(node, core)
             }
             MemberEvent::Created { node, .. } => {
-                self.has_autopilot |= clocks.nodes.iter().any(|it| it.settings.autopilot);
+                self.has_autopilot |= clocks.nodes.iter().any(|machine| machine.settings.autopilot);
                 self.machines.remove(&node);
                 Ok(())
             }
@@ -311,7 +323,9 @@ impl Checker for MembersChecker {
     }
 
     fn on_disk_replaced(&mut self, node: NodeId) {
-        self.lost.extend(self.machines.get(&node).map(|observed| observed.id));
+        if let Some(observed) = self.machines.get(&node) {
+            self.lost.insert(observed.id);
+        }
     }
 
     fn on_retired(&mut self, node: NodeId, error: &Error) -> CheckOutcome {

@@ -50,24 +50,36 @@
 //! the message promises is synced. The checkers detect the effect: a commit or a vote that is not
 //! on the disks of a quorum. The run itself checks that the cluster makes progress.
 
+#[cfg(feature = "selftest")]
+mod announcements;
+#[cfg(feature = "selftest")]
 pub mod barrier;
 mod bounds;
 mod clusters;
+#[cfg(feature = "selftest")]
 pub mod election;
 mod formats;
+#[cfg(feature = "selftest")]
 pub mod jobs;
+#[cfg(feature = "selftest")]
 pub mod lease;
 mod lifecycle;
+#[cfg(feature = "selftest")]
 pub mod lock;
 mod log;
 mod members;
+#[cfg(feature = "selftest")]
 pub mod model;
+#[cfg(feature = "selftest")]
 pub mod replay;
+#[cfg(feature = "selftest")]
 pub mod schedules;
+#[cfg(feature = "selftest")]
 pub(crate) mod shards;
 mod state;
 mod term_log;
 mod vote;
+#[cfg(feature = "selftest")]
 pub mod watch;
 
 use self::bounds::BoundsChecker;

@@ -53,10 +53,13 @@ impl From<&Record> for Change {
 
 impl Default for Model {
     fn default() -> Self {
-        let revision = Revision::new(1);
-        let keys = BTreeMap::new();
-        let leases = BTreeMap::new();
-        Self { revision, compacted: None, changes: Vec::new(), keys, leases }
+        Self {
+            revision: Revision::new(1),
+            compacted: None,
+            changes: Vec::new(),
+            keys: BTreeMap::new(),
+            leases: BTreeMap::new(),
+        }
     }
 }
 
@@ -64,9 +67,12 @@ impl Model {
     /// Returns the model of a store with the content of this state machine.
     pub fn of_state(machine: &StateMachine) -> Self {
         let mut model = Self::default();
-        let leases = machine.leases().iter();
-        leases.for_each(|(id, lease)| model.grant(id, &lease.scope));
-        machine.snapshot().records().flatten().for_each(|record| model.add(Change::from(&record)));
+        for (id, lease) in machine.leases().iter() {
+            model.grant(id, &lease.scope);
+        }
+        for record in machine.snapshot().records().flatten() {
+            model.add(Change::from(&record));
+        }
         model.revision = machine.mvcc().revision();
         model.compacted = machine.mvcc().compacted();
         model
@@ -95,8 +101,10 @@ impl Model {
                 self.check_readable(*at).map(|()| self.read(op, self.revision))
             }
         };
-        let outcome = WriteOutcome::NotApplied;
-        result.unwrap_or_else(|error| CallResponse::Failed { outcome, error })
+        result.unwrap_or_else(|error| CallResponse::Failed {
+            outcome: WriteOutcome::NotApplied,
+            error,
+        })
     }
 
     /// Checks the lease of a put, which must exist and allow the key (`KV-31`, `HLP-1`). If the put
@@ -121,7 +129,7 @@ impl Model {
         let kept = prev.as_ref();
         let kv = Kv {
             key: put.key.clone(),
-            value: kept.filter(|_| put.ignore_value).map_or(&put.value, |it| &it.value).clone(),
+            value: kept.filter(|_| put.ignore_value).map_or(&put.value, |kept| &kept.value).clone(),
             create: kept.map_or(at, |kept| kept.create),
             modified: at,
             version: kept.map_or(1, |kept| kept.version.saturating_add(1)),
@@ -202,6 +210,7 @@ impl Model {
         if query.count_only {
             return CallResponse::Range { revision: now, kvs: Vec::new(), more: false, count };
         }
+
         kvs.retain(|kv| {
             is_within(kv.modified, query.mod_revision)
                 && is_within(kv.create, query.create_revision)
@@ -217,12 +226,15 @@ impl Model {
             };
             if query.order == Order::Descending { by.reverse() } else { by }
         });
+
         let more = query.limit > 0 && kvs.len() > query.limit;
         if more {
             kvs.truncate(query.limit);
         }
         if query.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value.clear());
+            for kv in &mut kvs {
+                kv.value.clear();
+            }
         }
         CallResponse::Range { revision: now, kvs, more, count }
     }
@@ -240,7 +252,9 @@ impl Model {
     pub fn revoke(&mut self, lease: LeaseId, scope: &Bytes) {
         if self.leases.get(&lease).is_some_and(|own| own.starts_with(scope)) {
             let at = self.revision.next();
-            self.attached_keys(lease).into_iter().for_each(|key| self.record_change(at, key, None));
+            for key in self.attached_keys(lease) {
+                self.record_change(at, key, None);
+            }
             self.leases.remove(&lease);
         }
     }
@@ -277,13 +291,18 @@ impl Model {
         self.changes.push(change);
     }
 
-    /// Replaces the changes of the newest or the next revision, and returns the previous ones.
+    /// Replaces the changes of the newest or the next revision, and returns the replaced changes.
     pub fn replace_revision(&mut self, at: Revision, changes: Vec<Change>) -> Vec<Change> {
-        let replaced = self.changes.split_off(self.changes.partition_point(|it| it.at.0 < at));
+        let replaced =
+            self.changes.split_off(self.changes.partition_point(|change| change.at.0 < at));
         for change in &replaced {
-            self.keys.get_mut(&change.key).and_then(Vec::pop);
+            if let Some(indexes) = self.keys.get_mut(&change.key) {
+                indexes.pop();
+            }
         }
-        changes.into_iter().for_each(|change| self.add(change));
+        for change in changes {
+            self.add(change);
+        }
         replaced
     }
 

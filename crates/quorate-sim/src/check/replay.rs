@@ -17,6 +17,9 @@
 //! whether an entry takes effect, and which leases have expired. The effect of an entry is compared
 //! with the model. The other checkers use the same model to check the observations of clients:
 //! watchers, locks, queues and so on.
+//!
+//! A search for a linearization has no limit in time, and would give up on some histories. The
+//! injected bugs find errors in the replay itself.
 
 mod calls;
 pub mod clients;
@@ -30,7 +33,7 @@ use parking_lot::Mutex;
 use self::calls::AppliedWrite;
 use self::clients::{ReplayedClients, remove_page_limits};
 use self::jobs::{REBUILD_INTERVAL, changes_jobs};
-use super::formats::AnnouncedFormats;
+use super::announcements::AnnouncedFormats;
 use super::jobs::{ReferenceJobs, StoredJobs};
 use super::model::{Change, Model};
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
@@ -59,7 +62,8 @@ pub struct Replay {
     cluster: Option<ClusterId>,
     /// The committed entries that are not replayed yet.
     ///
-    /// They are copied here because a leader can remove an entry from its log before applying it.
+    /// The replay keeps copies, because a leader can remove an entry from its log before applying
+    /// it.
     committed: BTreeMap<Index, Entry>,
     limits: MachineLimits,
     announced: AnnouncedFormats,
@@ -68,7 +72,7 @@ pub struct Replay {
     /// The proposals that have taken effect.
     applied: BTreeSet<(Proposer, u64)>,
     /// For each member, its newest boot and the lowest sequence number that was still pending.
-    watermarks: BTreeMap<(NodeId, Incarnation), (u32, u64)>,
+    watermarks: BTreeMap<(NodeId, Incarnation), Watermark>,
     /// The state of the member on each machine.
     members: BTreeMap<NodeId, ReplayedMember>,
     /// The machine of each member.
@@ -86,8 +90,15 @@ struct SentCommand {
     client: Option<NodeId>,
 }
 
-/// A member and the number of its boot. Each boot numbers its proposals from 1.
+/// A member and one of its boots. Each boot numbers its proposals from 1.
 type Proposer = (NodeId, Incarnation, BootId);
+
+/// A position in the proposals of a member. Positions are ordered by boot, then by sequence.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Watermark {
+    boot_count: u32,
+    sequence: u64,
+}
 
 /// The state of a member after the last iteration of its event loop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -133,6 +144,7 @@ impl Replay {
         };
         self.set_member(node, state);
         self.machines.insert(core.address().node, node);
+
         if self.machine.is_none() && is_open(core) {
             self.initialize(core)?;
         }
@@ -140,6 +152,7 @@ impl Replay {
             return Ok(());
         }
         let Some(view) = core.inspect() else { return Ok(()) };
+
         while let Some(last) = self.last_index().filter(|last| *last < view.applied.index) {
             let index = last.next();
             let kept = self.committed.remove(&index);
@@ -153,10 +166,12 @@ impl Replay {
                 self.check_rebuilt_index()?;
             }
         }
+
         let known = self.committed.keys().next_back().copied().or(self.last_index());
         let new = view.log.entries.iter_from(known.unwrap_or_default().next().get());
         let new = new.take_while(|entry| entry.index <= view.log.commit);
         self.committed.extend(new.map(|entry| (entry.index, entry.clone())));
+
         let expected = (self.model.revision(), self.model.compacted().unwrap_or_default());
         if self.last_index() == Some(view.applied.index)
             && (state.revision, state.compacted) != expected
@@ -204,6 +219,7 @@ impl Replay {
             let changed = machine.apply_conf(entry, conf.clone());
             return changed.map_err(|error| error.to_string());
         }
+
         let format = machine.format();
         let was_unfinished = machine.unfinished_since().is_some();
         let applied = machine.apply(entry).map_err(|error| error.to_string())?;
@@ -213,14 +229,17 @@ impl Replay {
             return Ok(());
         };
         self.announced.on_applied(machine, format, origin.node, &command, &applied.response)?;
+
         let may_apply = self.may_apply(&origin);
         let stamp = restriction.client.as_ref();
         if may_apply {
             let checked = self.clients.check_proposal(&command, stamp, &applied.response);
-            let checked =
-                checked.and(self.check_job_clock(entry.term, &command, &applied.response));
-            checked.map_err(|message| format!("entry {}: {message}", entry.index))?;
+            let clock_checked = self.check_job_clock(entry.term, &command, &applied.response);
+            checked
+                .and(clock_checked)
+                .map_err(|message| format!("entry {}: {message}", entry.index))?;
         }
+
         if !was_unfinished {
             self.jobs.begin_command();
         }
@@ -240,6 +259,7 @@ impl Replay {
             }
             (command, _) => Some(SentCommand { command, client }),
         };
+
         let origin = applied.origin.unwrap_or(origin);
         if may_apply {
             let index = entry.index;
@@ -266,8 +286,8 @@ impl Replay {
     fn may_apply(&mut self, origin: &Origin) -> bool {
         let Origin { node, incarnation, boot, sequence, watermark } = *origin;
         let newest = self.watermarks.entry((node, incarnation)).or_default();
-        let is_late = (boot.count, sequence) < *newest;
-        *newest = (*newest).max((boot.count, watermark));
+        let is_late = Watermark { boot_count: boot.count, sequence } < *newest;
+        *newest = (*newest).max(Watermark { boot_count: boot.count, sequence: watermark });
         let is_repeated = self.applied.contains(&((node, incarnation, boot), sequence));
         sequence == 0 || !(is_late || is_repeated)
     }
@@ -280,7 +300,8 @@ impl Replay {
         sent: Option<SentCommand>,
         response: &CommandResponse,
     ) -> CheckOutcome {
-        let (command, client) = sent.map(|sent| (sent.command, sent.client)).unzip();
+        let client = sent.as_ref().and_then(|sent| sent.client);
+        let command = sent.map(|sent| sent.command);
         match response {
             CommandResponse::Postponed | CommandResponse::Superseded => return Ok(()),
             CommandResponse::Repeated(_) | CommandResponse::Rejected(Rejection::OriginUnknown) => {
@@ -288,7 +309,8 @@ impl Replay {
                 return Ok(());
             }
             CommandResponse::Ticked { expired } => return self.execute_tick(expired),
-            // Only an expiry that takes several entries has no command.
+            // A lease that ends without a command has expired, and its deletion took several
+            // entries.
             CommandResponse::Revoked { lease, .. } => self.end_lease(*lease, command.is_none())?,
             CommandResponse::Granted { lease, .. } => {
                 if let Some(Command::Grant { scope, .. }) = &command {
@@ -297,10 +319,12 @@ impl Replay {
             }
             _ => {}
         }
+
         if let Some(command) = command.as_ref().filter(|command| changes_jobs(command)) {
             self.record_applied(origin);
             return self.execute_job_command(command, response);
         }
+
         let op = command.and_then(Operation::of_command);
         let Some((op, response)) = op.zip(CallResponse::of_command(response)) else {
             self.record_applied(origin);
@@ -311,14 +335,16 @@ impl Replay {
             // leases expire in time.
             return Ok(());
         }
+
         let before = self.model.revision();
         let expected = self.model.apply(&op);
         if response != expected {
             return Err(format!("INV-1: {op} -> {response}, expected {expected}"));
         }
         self.record_applied(origin);
+
         let member = self.machines.get(&origin.node).copied().unwrap_or(origin.node);
-        let member = client.flatten().unwrap_or(member);
+        let member = client.unwrap_or(member);
         let is_change = self.model.revision() != before;
         self.unconfirmed.push(AppliedWrite { index, member, op, response, is_change });
         Ok(())
@@ -339,13 +365,17 @@ impl Replay {
         let snapshot = core.machine().snapshot();
         // The private machine has all values, so the check does not read the member's disk.
         let whole = |record: &Record| {
-            let own = self.machine.as_ref().and_then(|it| it.reader().record_at(record.position()));
+            let own = self
+                .machine
+                .as_ref()
+                .and_then(|machine| machine.reader().record_at(record.position()));
             let own = own.filter(|own| own.digest() == record.digest());
             own.ok_or_else(|| {
                 format!("CMP-4: members have a record that was not written: {record:?}")
             })
         };
         let records = snapshot.history().records().map(whole).collect::<Result<Vec<_>, _>>()?;
+
         let stored = records.iter().map(Change::from);
         let kept = self.model.retained_changes();
         let mut pairs =
@@ -387,7 +417,7 @@ impl Checker for ReplayChecker {
 
     fn end(&mut self, members: &[(NodeId, &Core)]) -> CheckOutcome {
         let replay = self.0.lock();
-        let first = members.iter().find(|(_, it)| Some(it.address().cluster) == replay.cluster);
+        let first = members.iter().find(|(_, core)| Some(core.address().cluster) == replay.cluster);
         first.map_or(Ok(()), |(_, core)| replay.check_end(core))
     }
 }

@@ -39,7 +39,16 @@ pub struct ScheduleCalls {
     pub resumptions: BTreeSet<(String, u64)>,
 }
 
-/// One version of a record.
+/// The reason why a schedule has enqueued a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum JobCause {
+    /// This due time has arrived.
+    Due(u64),
+    /// A call has triggered the job.
+    Triggered,
+}
+
+/// One version of the record of a schedule.
 #[derive(Clone, Debug)]
 pub struct ScheduleVersion {
     revision: Revision,
@@ -66,44 +75,58 @@ impl ScheduleCalls {
         let prefix = job_key("value", &format!("schedule/{}@", schedule.name));
         let mut jobs = BTreeMap::new();
         for (job, _) in model.generations(prefix.clone().into()) {
-            // The id of a triggered job has no plain number.
-            let due = String::from_utf8_lossy(&job.key[prefix.len()..]).parse::<u64>().ok();
-            if jobs.insert(job.at.0, due).is_some() {
+            // The id of a job ends with its due time, unless a call has triggered the job.
+            let job_cause = match String::from_utf8_lossy(&job.key[prefix.len()..]).parse() {
+                Ok(due) => JobCause::Due(due),
+                Err(_) => JobCause::Triggered,
+            };
+            if jobs.insert(job.at.0, job_cause).is_some() {
                 return Err(format!("SCH-1: revision {} has two jobs", job.at.0));
             }
         }
+
         let mut previous = None::<ScheduleVersion>;
         let mut enqueued = BTreeSet::new();
         for change in model.changes_of(&schedule.key()) {
             let after = ScheduleVersion::of(change).ok_or("SCH-1: the record is unreadable")?;
             let Some(before) = previous.replace(after.clone()) else { continue };
             let job = jobs.remove(&after.revision);
-            if let Some(Some(due)) = job
-                && (!enqueued.insert(due) || due != after.cursor || due <= before.cursor)
-            {
-                return Err(format!("SCH-1: {due} has a job again, from {before:?} to {after:?}"));
+            if let Some(JobCause::Due(due)) = job {
+                let is_first = enqueued.insert(due);
+                if !is_first || due != after.cursor || due <= before.cursor {
+                    return Err(format!(
+                        "SCH-1: {due} has a job again, from {before:?} to {after:?}"
+                    ));
+                }
             }
             self.check_step(model, schedule, &before, &after, job)
                 .map_err(|error| format!("{error}, from {before:?} to {after:?}"))?;
             // A reset lets the later due times run again.
             enqueued.split_off(&(after.cursor + 1));
         }
-        jobs.pop_first().map_or(Ok(()), |job| Err(format!("SCH-1: {job:?} has moved no cursor")))
+        let Some((revision, cause)) = jobs.pop_first() else { return Ok(()) };
+        let due = match cause {
+            JobCause::Due(due) => Some(due),
+            JobCause::Triggered => None,
+        };
+        Err(format!("SCH-1: ({revision:?}, {due:?}) has moved no cursor"))
     }
 
-    /// Checks one change. `job` is its new job, with the due time unless it was triggered.
+    /// Checks one change of the record. `job` describes the job that the same revision has
+    /// enqueued.
     fn check_step(
         &self,
         model: &Model,
         schedule: &SimSchedule,
         before: &ScheduleVersion,
         after: &ScheduleVersion,
-        job: Option<Option<u64>>,
+        job: Option<JobCause>,
     ) -> Result<(), &'static str> {
         let call = (schedule.name.clone(), after.cursor);
         if after.cursor < before.cursor && !self.resets.contains(&call) {
             return Err("SCH-6: the cursor goes back without a reset");
         }
+
         let exists = |part, id: &Option<String>, at| {
             id.as_ref().is_some_and(|id| model.get(&job_key(part, id), at).is_some())
         };
@@ -119,19 +142,22 @@ impl ScheduleCalls {
         if has_run && overlaps(just_before) {
             return Err("SCH-5: the previous job is unfinished");
         }
+
         let interval = schedule.interval;
         let passed = (after.cursor / interval).saturating_sub(before.cursor / interval);
-        let ran = u64::from(has_run && job != Some(None));
+        let ran = u64::from(has_run && job != Some(JobCause::Triggered));
         if after.skipped + ran != before.skipped + passed {
             return Err("SCH-4: a due time has neither run nor been counted");
         }
+
         if after.cursor <= before.cursor {
             return Ok(());
         }
         if before.is_paused {
             let is_resumed = !after.is_paused && !has_run && self.resumptions.contains(&call);
-            return is_resumed.then_some(()).ok_or("SCH-7: a paused schedule continues");
+            return if is_resumed { Ok(()) } else { Err("SCH-7: a paused schedule continues") };
         }
+
         // The run is late by at least `min_late`, and by less than `max_late`.
         let (min_late, max_late) = match (schedule.missed_runs, has_run) {
             (MissedRuns::UpTo(runs), true) => {
@@ -149,9 +175,10 @@ impl ScheduleCalls {
         let times = after.cursor + min_late..after.cursor + max_late;
         let mut readings = self.readings.range((before.revision, 0)..(after.revision, 0));
         let is_due = after.cursor.is_multiple_of(interval);
-        (is_due && readings.any(|(_, time)| times.contains(time)))
-            .then_some(())
-            .ok_or("SCH-4: no clock has shown a time at which the policy leads to this step")
+        if is_due && readings.any(|(_, time)| times.contains(time)) {
+            return Ok(());
+        }
+        Err("SCH-4: no clock has shown a time at which the policy leads to this step")
     }
 }
 
@@ -170,16 +197,13 @@ impl ScheduleVersion {
     fn of(change: &Change) -> Option<Self> {
         let info = decode_schedule(change.kv.as_ref()?.value.clone())?;
         let cursor = millis(info.cursor?.duration_since(UNIX_EPOCH).ok()?);
-        let is_paused = info.is_paused;
-        let runs = info.runs;
-        let skipped = info.skipped;
         Some(Self {
             revision: change.at.0,
             cursor,
-            is_paused,
+            is_paused: info.is_paused,
             last_job: info.last_job,
-            runs,
-            skipped,
+            runs: info.runs,
+            skipped: info.skipped,
         })
     }
 }

@@ -33,7 +33,7 @@ pub fn check_owner(model: &Model, index: usize, worker: &str, token: Revision) -
 
 /// Checks that each value of `key` is the token of the owner at the revision of its write.
 ///
-/// So no older owner has written after a newer one.
+/// This implies that no former owner has written after its successor.
 pub fn check_writes(model: &Model, index: usize, key: &[u8]) -> CheckOutcome {
     let owner_key = owner_key(index);
     for change in model.changes_of(key) {
@@ -58,6 +58,7 @@ pub fn check_balance(model: &Model, count: usize, workers: usize) -> Result<Vec<
     if counts.len() != workers {
         return Err(format!("REC-66: {} of {workers} workers are registered", counts.len()));
     }
+
     let mut tokens = Vec::new();
     for index in 0..count {
         let owner = model.get(&owner_key(index), now);
@@ -67,6 +68,7 @@ pub fn check_balance(model: &Model, count: usize, workers: usize) -> Result<Vec<
         *owned += 1;
         tokens.push(token);
     }
+
     if counts.values().any(|owned| !(count / workers..=count.div_ceil(workers)).contains(owned)) {
         return Err(format!("REC-66: the shards are not balanced: {counts:?}"));
     }

@@ -9,7 +9,7 @@
 //!
 //! At the end, when all members have applied the same entries, all members are hashed.
 //!
-//! The states are equal, so the checker also reports a member that raises its divergence alarm.
+//! Because the states are equal, a divergence alarm is always false. The checker reports it too.
 
 use std::collections::BTreeMap;
 
@@ -48,10 +48,12 @@ struct StateSummary {
 impl StateSummary {
     fn of(machine: &StateMachine) -> Self {
         let mvcc = machine.mvcc();
-        let revision = mvcc.revision();
-        let compacted = mvcc.compacted();
         let (index, term) = machine.applied();
-        Self { applied: LogPosition { index, term }, revision, compacted }
+        Self {
+            applied: LogPosition { index, term },
+            revision: mvcc.revision(),
+            compacted: mvcc.compacted(),
+        }
     }
 }
 

@@ -143,7 +143,7 @@ impl fmt::Display for EntryDigest {
 impl EntryRegistry {
     /// Records an entry, and compares it with any known entry of the same index and term. `before`
     /// is the term of the preceding entry.
-    pub(super) fn record_entries(
+    pub(super) fn record_entry(
         &mut self,
         owner: NodeId,
         before: Option<Term>,

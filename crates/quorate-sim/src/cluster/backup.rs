@@ -60,7 +60,7 @@ impl Cluster {
     pub fn backup(&self, member: &str) -> Result<Vec<u8>> {
         let position = self.position(member)?;
         let world = self.shared.world.lock();
-        let Some(core) = world.nodes.get(position).and_then(SimNode::core) else {
+        let Some(core) = world.machines.get(position).and_then(SimNode::core) else {
             return Err(Error::new(ErrorKind::Closed, format!("{member} is down")));
         };
         let disk = MemoryDisk::new();

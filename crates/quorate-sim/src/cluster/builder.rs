@@ -9,10 +9,10 @@ use crate::faults::Faults;
 use crate::rng::{Seed, SimRng};
 use crate::simulation::Simulation;
 use crate::world::World;
-use crate::world::machines::Configure;
+use crate::world::machines::{Configure, Machines};
 use quorate::internals::{
-    ConfState, ErrorInternals, Genesis, MAX_CHANGES, MachineLimits, Member, MemberIdentity,
-    MemberPlan, OldFiles, SecretSeed, SnapshotMetadata,
+    ConfState, ErrorInternals, Genesis, MachineLimits, Member, MemberIdentity, MemberPlan,
+    OldFiles, SecretSeed, SnapshotMetadata,
 };
 use quorate::{ClusterId, Config, Error, Format, Index, Result, Term};
 
@@ -119,21 +119,24 @@ impl Builder {
     /// Lowers the maximum number of changes in one log entry.
     ///
     /// With a low limit, even small commands need several entries.
+    #[cfg(feature = "selftest")]
     pub(crate) fn max_changes(mut self, count: usize) -> Self {
         self.limits.max_changes = count;
         self
     }
 
     /// Lowers the maximum number of origins, so that a few clients evict each other.
+    #[cfg(feature = "selftest")]
     pub(crate) fn max_origins(mut self, count: usize) -> Self {
         self.limits.max_origins = count;
         self
     }
 
     /// Lowers the maximum number of changes in one log entry for 75% of the seeds.
+    #[cfg(feature = "selftest")]
     pub(crate) fn draw_max_changes(self) -> Self {
         let drawn = SimRng::for_component(self.seed, "max changes").position(4);
-        self.max_changes([2, 3, 10].get(drawn).copied().unwrap_or(MAX_CHANGES))
+        self.max_changes([2, 3, 10, quorate::internals::MAX_CHANGES][drawn])
     }
 
     /// Builds the cluster and opens its members. The simulated time starts at zero.
@@ -147,52 +150,57 @@ impl Builder {
             let text = format!("invalid number of members: {members} (1 to {MAX_MEMBERS})");
             return Err(Error::config(text));
         }
+
         let configure = Box::new(move |base: Config| config(base.voters(members)));
         let mut world = World::new(seed, faults.clone(), configure);
+        world.cx.replay = replay;
+        world.settings.machine_limits = limits;
         for name in ('a'..='z').take(members).map(String::from) {
-            world.add_machine(world.new_config(&name, &name)?, name)?;
-        }
-        world.replay = replay;
-        world.machine_limits = limits;
-        for (node, file) in world.nodes.iter().zip(backup.iter().cycle()) {
-            let provided = backup::write_backup(&node.disk, file);
-            provided.map_err(|error| Error::io("cannot write the backup", error))?;
-        }
-        world.has_backup = backup.is_some();
-        if is_founded {
-            prepare_directories(&world)?;
+            let config = world.machines.new_config(&name, &name)?;
+            world.machines.add(&mut world.cx, config, name)?;
         }
         for checker in crate::check::protocol_checkers() {
-            world.add_checker(checker);
+            world.checkers.add(checker);
         }
-        let shared = Arc::new(Simulation::new(world));
-        {
-            let mut world = shared.world.lock();
-            world.runtime = Some(Arc::<Simulation>::downgrade(&shared));
-            for position in 0..members {
-                world.open(position);
+
+        if let Some(file) = &backup {
+            for node in world.machines.iter() {
+                backup::write_backup(&node.disk, file)
+                    .map_err(|error| Error::io("cannot write the backup", error))?;
             }
-            world.inject_faults(faults);
+            world.machines.has_backup = true;
         }
+        if is_founded {
+            prepare_directories(&world.machines, seed)?;
+        }
+
+        let shared = Arc::new(Simulation::new(world));
+        let mut world = shared.world.lock();
+        world.runtime = Some(Arc::<Simulation>::downgrade(&shared));
+        for position in 0..members {
+            world.opener().open(position);
+        }
+        world.injector().enable(faults);
+        drop(world);
         Ok(Cluster { shared })
     }
 }
 
 /// Creates a data directory on each machine, for a cluster in which every member is a voter.
-fn prepare_directories(world: &World) -> Result<()> {
-    let mut rng = SimRng::for_component(world.seed, "genesis");
-    let seed = SecretSeed(rng.number());
+fn prepare_directories(machines: &Machines, seed: Seed) -> Result<()> {
+    let mut rng = SimRng::for_component(seed, "genesis");
+    let secret_seed = SecretSeed(rng.number());
     let identities = (0..)
-        .zip(&world.nodes)
-        .map(|(nth, it)| MemberIdentity { node: it.id, ..seed.identity(nth) });
-    let members = identities.clone().zip(&world.nodes).map(|(identity, node)| Member {
+        .zip(machines.iter())
+        .map(|(nth, node)| MemberIdentity { node: node.id, ..secret_seed.identity(nth) });
+    let members = identities.clone().zip(machines.iter()).map(|(identity, node)| Member {
         id: identity.node,
         name: node.name.clone(),
         address: node.name.clone(),
         incarnation: Some(identity.incarnation),
         ..Member::default()
     });
-    let mut voters: Vec<_> = world.nodes.iter().map(|node| node.id).collect();
+    let mut voters: Vec<_> = machines.iter().map(|node| node.id).collect();
     voters.sort_unstable();
     let conf = ConfState { voters, ..ConfState::default() };
     let genesis = Genesis {
@@ -200,12 +208,13 @@ fn prepare_directories(world: &World) -> Result<()> {
         cluster: ClusterId::new(rng.number() | 1),
         members: members.collect(),
         metadata: SnapshotMetadata { index: Index::new(GENESIS_INDEX), term: Term::new(1), conf },
-        target_voters: world.nodes[0].settings.voters,
+        target_voters: machines[0].settings.voters,
         secret: rng.number(),
     };
-    for (identity, node) in identities.zip(&world.nodes) {
+
+    for (identity, node) in identities.zip(machines.iter()) {
         let genesis = genesis.clone();
-        let backup = world.has_backup.then(|| backup::PATH.into());
+        let backup = machines.has_backup.then(|| backup::PATH.into());
         let plan = MemberPlan { identity, genesis, backup, old_files: OldFiles::None };
         quorate::internals::create(&node.config, &plan)?;
     }

@@ -46,8 +46,9 @@ impl Cluster {
     pub(crate) fn start_client(&self, name: &str, access: Access) -> (usize, Call<Store>) {
         let mut world = self.shared.world.lock();
         let position = world.add_client(name, access);
-        let id = world.rng.number();
-        let host = Arc::clone(&world.client(position).expect("it was just added").host);
+        let id = world.cx.rng.number();
+        let host =
+            Arc::clone(&world.clients.get(position).expect("the client was just added").host);
         drop(world);
         let (client, store) = Client::create(host, id);
         spawn_host(&self.shared, client, position);
@@ -58,33 +59,35 @@ impl Cluster {
     pub fn member_of(&self, client: &str) -> Option<String> {
         let world = self.shared.world.lock();
         let position = *clients_named(&world, client).first()?;
-        world.member_of(position).map(|member| world.name(member))
+        world.connections.member_of(position).map(|member| world.machines.name(member))
     }
 
     /// Kills the process of a client. Its handles are closed, and its sessions expire.
     pub fn crash_client(&self, client: &str) -> Result<()> {
-        self.for_each_client(client, World::crash_client)
+        self.for_each_client(client, |world, position| world.injector().crash_client(position))
     }
 
     /// Pauses a client for `duration`: it sends, receives and renews nothing.
     pub fn pause_client(&self, client: &str, duration: Duration) -> Result<()> {
-        self.for_each_client(client, |world, position| drop(world.pause(position, duration)))
+        self.for_each_client(client, |world, position| world.injector().pause(position, duration))
     }
 
     /// Breaks the connection of a client, and loses the bytes on their way. Both ends find out.
     pub fn reset_connection(&self, client: &str) -> Result<()> {
-        self.for_each_client(client, |world, at| world.reset_connections(at, [true; 2]))
+        self.for_each_client(client, |world, position| world.connections.reset(position, [true; 2]))
     }
 
     /// Lets nothing arrive on the current connection of a client for `duration`.
     pub fn hold_connection(&self, client: &str, duration: Duration) -> Result<()> {
-        self.for_each_client(client, |world, position| world.hold_connections(position, duration))
+        self.for_each_client(client, |world, position| {
+            world.injector().hold_connections(position, duration);
+        })
     }
 
     /// Limits the connections of a client in each direction, until [`heal`](Self::heal).
     pub fn limit_client_bandwidth(&self, client: &str, bytes_per_second: NonZeroU32) -> Result<()> {
-        self.for_each_client(client, |world, at| {
-            world.network.limit_bandwidth(at, bytes_per_second);
+        self.for_each_client(client, |world, position| {
+            world.network.limit_bandwidth(position, bytes_per_second);
         })
     }
 
@@ -94,11 +97,19 @@ impl Cluster {
         if positions.is_empty() {
             return Err(Error::invalid(format!("no running client has the name {name:?}")));
         }
-        positions.into_iter().for_each(|position| inject(&mut world, position));
+        for position in positions {
+            inject(&mut world, position);
+        }
         Ok(())
     }
 }
 
+/// Returns the positions of the running clients with this name, oldest first.
 fn clients_named(world: &World, name: &str) -> Vec<usize> {
-    world.running_clients().into_iter().filter(|position| world.name(*position) == name).collect()
+    world
+        .clients
+        .running()
+        .into_iter()
+        .filter(|position| world.clients.name(*position) == name)
+        .collect()
 }

@@ -16,14 +16,14 @@ use quorate::Result;
 impl Cluster {
     /// Replaces the random faults that the simulation injects.
     pub fn inject_faults(&self, faults: Faults) {
-        self.shared.world.lock().inject_faults(faults);
+        self.shared.world.lock().injector().enable(faults);
     }
 
     /// Ends all faults: restores the links and disks, and starts the members that are down.
     ///
     /// A pause or disk stall that has already begun lasts as long as planned.
     pub fn end_faults(&self) {
-        self.shared.world.lock().end_faults();
+        self.shared.world.lock().injector().end_all();
     }
 
     /// Blocks all messages from one member to another, but not in the other direction.
@@ -38,7 +38,7 @@ impl Cluster {
     pub fn isolate(&self, member: &str) -> Result<()> {
         let position = self.position(member)?;
         let mut world = self.shared.world.lock();
-        for other in (0..world.nodes.len()).filter(|other| *other != position) {
+        for other in (0..world.machines.len()).filter(|other| *other != position) {
             world.network.cut(position, other);
             world.network.cut(other, position);
         }
@@ -54,7 +54,7 @@ impl Cluster {
 
     /// Restores all links between the members, and removes all limits of bandwidth.
     pub fn heal(&self) {
-        self.shared.world.lock().heal();
+        self.shared.world.lock().network.heal();
     }
 
     /// Kills the process of a member. Its disk keeps all written data, even if it was not synced.
@@ -63,10 +63,10 @@ impl Cluster {
     pub fn crash(&self, member: &str) -> Result<()> {
         let position = self.position(member)?;
         let mut world = self.shared.world.lock();
-        for witness in 0..world.nodes.len() {
-            world.report_gone(position, witness, Duration::ZERO);
+        for witness in 0..world.machines.len() {
+            world.injector().links().report_gone(position, witness, Duration::ZERO);
         }
-        world.crash(position, false);
+        world.stopper().crash(position, false);
         Ok(())
     }
 
@@ -77,39 +77,40 @@ impl Cluster {
     pub fn report_gone(&self, member: &str, witness: &str, delay: Duration) -> Result<()> {
         let position = self.position(member)?;
         let witness = self.position(witness)?;
-        self.shared.world.lock().report_gone(position, witness, delay);
+        self.shared.world.lock().injector().links().report_gone(position, witness, delay);
         Ok(())
     }
 
     /// Cuts the power of a member. Any part of the data that was not synced may be lost.
     pub fn cut_power(&self, member: &str) -> Result<()> {
         let position = self.position(member)?;
-        self.shared.world.lock().crash(position, true);
+        self.shared.world.lock().stopper().crash(position, true);
         Ok(())
     }
 
     /// Starts a member that is down. The member opens the next time the simulation runs.
     pub fn start(&self, member: &str) -> Result<()> {
         let position = self.position(member)?;
-        let mut world = self.shared.world.lock();
-        if let Some(node) = world.nodes.get_mut(position).filter(|node| node.is_retired()) {
+        let world = &mut *self.shared.world.lock();
+        let node = &mut world.machines[position];
+        if node.is_retired() {
             node.state = ProcessState::Down;
         }
-        world.open_after(position, Duration::ZERO);
+        world.machines.open_after(&mut world.cx, position, Duration::ZERO);
         Ok(())
     }
 
     /// Pauses the process of a member for `duration`. The process does not notice the pause.
     pub fn pause(&self, member: &str, duration: Duration) -> Result<()> {
         let position = self.position(member)?;
-        self.shared.world.lock().pause(position, duration);
+        self.shared.world.lock().injector().pause(position, duration);
         Ok(())
     }
 
     /// Stalls the disk of a member: the disk completes no operation for `duration`.
     pub fn stall_disk(&self, member: &str, duration: Duration) -> Result<()> {
         let position = self.position(member)?;
-        self.shared.world.lock().stall(position, duration);
+        self.shared.world.lock().injector().disks().stall(position, duration);
         Ok(())
     }
 
@@ -118,11 +119,6 @@ impl Cluster {
     /// A member with damaged data usually heals: it continues as a new member with a new data
     /// directory. It refuses to open if it has no seeds, or has healed within the last hour.
     pub fn refuses(&self, member: &str) -> Result<bool> {
-        let position = self.position(member)?;
-        let world = self.shared.world.lock();
-        Ok(world
-            .nodes
-            .get(position)
-            .is_some_and(|node| matches!(node.state, ProcessState::Refused)))
+        self.with_machine(member, |node| matches!(node.state, ProcessState::Refused))
     }
 }

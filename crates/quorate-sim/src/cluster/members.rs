@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Cluster, backup};
 use crate::disk::MemoryDisk;
 use crate::node::{ProcessState, SimNode};
-use quorate::internals::{ErrorInternals, ErrorKind};
+use quorate::internals::ErrorKind;
 use quorate::members::{MemberState, Members};
 use quorate::{Call, Config, Error, Result};
 
@@ -63,10 +63,14 @@ impl Cluster {
     ///
     /// Fails with [`is_closed`](Error::is_closed) while the replica is down.
     pub fn found(&self, member: &str) -> Result<Call<()>> {
-        let node = self.backend(member)?;
-        let has_backup = self.shared.world.lock().has_backup;
-        self.with_machine(member, |it| it.running_mut().map(|running| running.may_found = true))?;
-        Ok(quorate::internals::found(&node, has_backup.then(|| backup::PATH.into())))
+        let backend = self.backend(member)?;
+        let has_backup = self.shared.world.lock().machines.has_backup;
+        self.with_machine(member, |node| {
+            if let Some(running) = node.running_mut() {
+                running.may_found = true;
+            }
+        })?;
+        Ok(quorate::internals::found(&backend, has_backup.then(|| backup::PATH.into())))
     }
 
     /// Starts a replica with an empty disk.
@@ -101,7 +105,7 @@ impl Cluster {
     /// The seeds no longer resolve to the machine, and `end_faults` does not restart it.
     pub fn switch_off(&self, member: &str) -> Result<()> {
         let position = self.position(member)?;
-        self.shared.world.lock().switch_off(position);
+        self.shared.world.lock().stopper().switch_off(position);
         Ok(())
     }
 
@@ -141,17 +145,17 @@ impl Cluster {
     /// the member takes part in the cluster again under its old id.
     pub fn restore_disk(&self, member: &str, copy: &MemoryDisk) -> Result<()> {
         let position = self.position(member)?;
-        self.shared.world.lock().replace_disk(position, copy.fork());
+        self.shared.world.lock().stopper().replace_disk(position, copy.fork());
         Ok(())
     }
 
+    /// Calls `with` on the machine of a member, while the world is locked.
     pub(crate) fn with_machine<T>(
         &self,
         member: &str,
         with: impl FnOnce(&mut SimNode) -> T,
     ) -> Result<T> {
         let position = self.position(member)?;
-        let found = self.shared.world.lock().nodes.get_mut(position).map(with);
-        found.ok_or_else(|| Error::invalid(format!("no member {member:?}")))
+        Ok(with(&mut self.shared.world.lock().machines[position]))
     }
 }

@@ -2,25 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use super::{CoverageCounts, RarePath, count_results};
+use bytes::Bytes;
+
+use super::RarePath;
+use super::calls::{StaleLeaderPeriod, count_results};
+use super::counts::CoverageCounts;
 use crate::checker::MemberEvent;
 use crate::faults::Fault;
 use crate::history::History;
 use quorate::internals::{
     Core, CoreCounters, EnvelopeBody, LogPosition, LogWrite, MemberPlan, OldFiles, RaftRole,
-    RepairCounts, TransferStage, WalStats,
+    RepairCounts, TransferStage, WalStats, decode_if_rare,
 };
 use quorate::{Index, NodeId, Term};
-
-/// A period in which a member still acted as leader while a higher term had another leader.
-///
-/// The times are simulated times in nanoseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct StaleLeaderPeriod {
-    pub(super) member: NodeId,
-    pub(super) from: u64,
-    pub(super) to: u64,
-}
 
 /// Observes the members of a simulation, and counts faults and rare paths.
 ///
@@ -48,8 +42,9 @@ struct ObservedMember {
     is_voter: bool,
     role: RaftRole,
     term: Term,
-    /// The position of the last log entry in memory (`last`) and on the disk (`durable`).
+    /// The position of the last log entry in memory.
     last: LogPosition,
+    /// The position of the last log entry on the disk.
     durable: LogPosition,
     /// The number of pending writes.
     pending_writes: usize,
@@ -109,7 +104,7 @@ impl Coverage {
         self.members.push(ObservedMember::new(id));
     }
 
-    pub(crate) fn fault(&mut self, fault: Fault) {
+    pub(crate) fn count_fault(&mut self, fault: Fault) {
         *self.counts.faults.entry(fault).or_default() += 1;
     }
 
@@ -141,7 +136,7 @@ impl Coverage {
     // ---- events
 
     fn on_opened(&mut self, id: NodeId, core: &Core) {
-        let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
+        let Some(member) = self.members.iter_mut().find(|member| member.id == id) else { return };
         let awaits_recovery = member.awaits_recovery;
         *member = ObservedMember { up: true, awaits_recovery, ..ObservedMember::new(id) };
         let Some(view) = core.inspect() else { return };
@@ -166,14 +161,14 @@ impl Coverage {
     }
 
     fn on_created(&mut self, id: NodeId, core: &Core) {
-        let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
+        let Some(member) = self.members.iter_mut().find(|member| member.id == id) else { return };
         let base = core.inspect().map(|view| view.log.base).unwrap_or_default();
         member.durable = base;
         member.log = WalStats::default();
     }
 
     fn on_durable(&mut self, id: NodeId, batch: &[LogWrite]) {
-        let Some(member) = self.members.iter_mut().find(|it| it.id == id) else { return };
+        let Some(member) = self.members.iter_mut().find(|member| member.id == id) else { return };
         for write in batch {
             if let Some(metadata) = &write.install_snapshot {
                 self.counts.hit(RarePath::SnapshotInstalled);
@@ -195,18 +190,24 @@ impl Coverage {
     fn on_iteration(&mut self, now: u64, id: NodeId, core: &Core) {
         let Some(position) = self.position_of(id) else { return };
         let Some(member) = self.members.get_mut(position) else { return };
-        let Some(view) = core.inspect() else { return member.role = RaftRole::Follower };
+        let Some(view) = core.inspect() else {
+            member.role = RaftRole::Follower;
+            return;
+        };
         member.last = view.last();
         member.pending_writes = core.inspector().pending_writes();
         member.count_counter_changes(core.inspector().counters(), &mut self.counts);
         member.count_value_paths(core, &mut self.counts);
+
         let applied = std::mem::replace(&mut member.applied, view.applied.index);
         if member.awaits_recovery && !member.is_disk_full && view.applied.index > applied {
             member.awaits_recovery = false;
             self.counts.hit(RarePath::FullDiskRecovered);
         }
-        let is_voter = view.conf.is_voter(core.address().node);
-        if !std::mem::replace(&mut member.is_voter, is_voter) && is_voter {
+
+        let was_voter = member.is_voter;
+        member.is_voter = view.conf.is_voter(core.address().node);
+        if member.is_voter && !was_voter {
             let is_joint = !view.conf.voters_outgoing.is_empty();
             self.counts.hit(if is_joint {
                 RarePath::MemberReplaced
@@ -214,9 +215,10 @@ impl Coverage {
                 RarePath::MemberJoined
             });
         }
+
         let role = view.log.role;
         let term = view.log.term;
-        if (role, term) == (member.role, member.term) {
+        if role == member.role && term == member.term {
             return;
         }
         member.role = role;
@@ -240,7 +242,7 @@ impl Coverage {
         }
         let was_up = std::mem::take(&mut member.up);
         self.is_after_blackout |=
-            was_up && self.members.len() > 1 && self.members.iter().all(|it| !it.up);
+            was_up && self.members.len() > 1 && self.members.iter().all(|member| !member.up);
     }
 
     // ---- elections
@@ -282,6 +284,7 @@ impl Coverage {
         self.candidates_by_term.remove(&term);
     }
 
+    /// Records a new leader, and counts the paths that depend on the state of the earlier leaders.
     fn replace_leader(&mut self, now: u64, position: usize, term: Term) {
         let before = self.leader.replace(position).filter(|before| *before != position);
         if let Some(before) = before.and_then(|before| self.members.get(before))
@@ -294,6 +297,7 @@ impl Coverage {
                 self.counts.hit(RarePath::SlowLeaderReplaced);
             }
         }
+
         let rivals = self.members.iter_mut().enumerate();
         let mut stale_since = None;
         for (_, rival) in rivals.filter(|(other, rival)| *other != position && rival.leads()) {
@@ -318,9 +322,10 @@ impl Coverage {
 
     // ---- other observations
 
-    /// Counts the rare paths that a message between two members reveals.
-    pub(crate) fn on_message(&mut self, from: usize, to: usize, body: &EnvelopeBody) {
-        match body {
+    /// Counts the rare paths that an envelope between two members reveals.
+    pub(crate) fn on_envelope(&mut self, from: usize, to: usize, envelope: &Bytes) {
+        let Some(body) = decode_if_rare(envelope) else { return };
+        match &body {
             EnvelopeBody::Raft(message) if message.is_pre_vote_rejection() => {
                 self.counts.hit(RarePath::PreVoteRefused);
             }
@@ -331,8 +336,9 @@ impl Coverage {
             // has. If it has any, the transfer resumes an earlier one.
             EnvelopeBody::ChunkAck { transfer, stored_bytes, stage: TransferStage::Receiving } => {
                 let Some(member) = self.members.get_mut(from) else { return };
-                let known = std::mem::replace(&mut member.transfer, *transfer) == *transfer;
-                if !known && *stored_bytes > 0 {
+                let is_first = member.transfer != *transfer;
+                member.transfer = *transfer;
+                if is_first && *stored_bytes > 0 {
                     self.counts.hit(RarePath::SnapshotResumed);
                 }
             }
@@ -341,7 +347,7 @@ impl Coverage {
     }
 
     /// Counts the log segments that a member has rotated or reused since the last call.
-    pub(crate) fn log(&mut self, position: usize, stats: WalStats) {
+    pub(crate) fn on_log_written(&mut self, position: usize, stats: WalStats) {
         let Some(member) = self.members.get_mut(position) else { return };
         let before = std::mem::replace(&mut member.log, stats);
         self.counts.add(RarePath::SegmentRotated, before.rotations, stats.rotations);
@@ -373,8 +379,10 @@ impl ObservedMember {
         let before = std::mem::replace(&mut self.repairs, now);
         counts.add(RarePath::DamageFound, before.damages, now.damages);
         counts.add(RarePath::ValueRestored, before.restored_values, now.restored_values);
-        let is_waiting = core.inspector().is_entry_waiting();
-        if !std::mem::replace(&mut self.is_entry_waiting, is_waiting) && is_waiting {
+
+        let was_waiting = self.is_entry_waiting;
+        self.is_entry_waiting = core.inspector().is_entry_waiting();
+        if self.is_entry_waiting && !was_waiting {
             let is_step = core.machine().unfinished_since().is_some();
             counts.hit(if is_step { RarePath::StepWaits } else { RarePath::EntryWaits });
         }

@@ -33,15 +33,17 @@ impl History {
     }
 
     fn write_edn(&self, out: &mut String) -> fmt::Result {
-        let mut events: Vec<(u64, &RecordedCall, Option<&CallEnd>)> = Vec::new();
+        let mut events = Vec::new();
         for call in self.calls() {
-            events.push((call.invoked, call, None));
-            events.extend(call.end.as_ref().map(|end| (end.returned, call, Some(end))));
+            events.push(HistoryEvent { number: call.invoked, call, end: None });
+            if let Some(end) = &call.end {
+                events.push(HistoryEvent { number: end.returned, call, end: Some(end) });
+            }
         }
-        events.sort_unstable_by_key(|(position, ..)| *position);
+        events.sort_unstable_by_key(|event| event.number);
 
         let mut processes = Processes::default();
-        for (index, (_, call, end)) in events.into_iter().enumerate() {
+        for (index, HistoryEvent { call, end, .. }) in events.into_iter().enumerate() {
             let (time, kind) = match end {
                 None => (call.invoked_at, "invoke"),
                 Some(end) => (end.returned_at, completion_type(&call.op, &end.response)),
@@ -75,6 +77,15 @@ impl fmt::Display for CallResponse {
     }
 }
 
+/// The start or the end of a call.
+struct HistoryEvent<'a> {
+    /// The sequence number among all events of the history.
+    number: u64,
+    call: &'a RecordedCall,
+    /// `None` if this event is the start of the call.
+    end: Option<&'a CallEnd>,
+}
+
 /// Assigns Jepsen process numbers to clients, in order of appearance.
 ///
 /// In Jepsen's model, a process makes no further calls after a call with an unknown outcome. The
@@ -91,10 +102,13 @@ struct Processes {
 
 impl Processes {
     fn begin(&mut self, call: &RecordedCall) -> u64 {
-        let process = self.idle.remove(&call.client).unwrap_or_else(|| {
-            self.count += 1;
-            self.count.saturating_sub(1)
-        });
+        let process = match self.idle.remove(&call.client) {
+            Some(process) => process,
+            None => {
+                self.count += 1;
+                self.count - 1
+            }
+        };
         self.pending.insert(call.invoked, process);
         process
     }
@@ -108,6 +122,7 @@ impl Processes {
     }
 }
 
+/// Returns the `:type` of the event that ends a call. `info` means that the outcome is unknown.
 fn completion_type(op: &Operation, response: &CallResponse) -> &'static str {
     match response {
         CallResponse::Failed { outcome: WriteOutcome::Unknown, .. } if !op.is_read() => "info",

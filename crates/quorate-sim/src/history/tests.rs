@@ -42,10 +42,14 @@ fn get(key: &'static str, at: Option<u64>, serializable: bool) -> Operation {
 }
 
 fn kv(value: &'static str, modified: u64, version: u64) -> Kv {
-    let key = "a".into();
-    let value = value.into();
-    let modified = rev(modified);
-    Kv { key, value, create: rev(2), modified, version, lease: LeaseId::default() }
+    Kv {
+        key: "a".into(),
+        value: value.into(),
+        create: rev(2),
+        modified: rev(modified),
+        version,
+        lease: LeaseId::default(),
+    }
 }
 
 /// Returns a history with every kind of call, option and response.
@@ -68,6 +72,7 @@ fn every_kind() -> History {
     builder.end(lost, failed(WriteOutcome::Unknown, CallError::Timeout));
     // After an unknown outcome, the export gives the client a new Jepsen process number.
     builder.call(2, get("none", None, false), got(3, None));
+
     let delete = |range: KeyRange, prev| Operation::Delete(DeleteCommand { range, prev });
     builder.begin(3, 1, delete(("q".."r").into(), false));
     let overloaded = failed(WriteOutcome::NotApplied, CallError::Overloaded);
@@ -78,6 +83,7 @@ fn every_kind() -> History {
     builder.call(1, range(Query::new(KeyRange::all())), all);
     let deleted = CallResponse::Deleted { revision: rev(4), deleted: 1, prev: vec![second] };
     builder.call(1, delete(KeyRange::key("a"), true), deleted);
+
     let compact = Operation::Compact { revision: rev(4) };
     builder.call(1, compact, CallResponse::Compacted { revision: rev(4) });
     let compacted = failed(WriteOutcome::NotApplied, CallError::Compacted(rev(4)));

@@ -17,7 +17,7 @@ use quorate::{Access, Compare, Config, KeyRange, Op, Result, Session, Store};
 const SECOND: Duration = Duration::from_secs(1);
 const TWO_MEGABITS: NonZeroU32 = NonZeroU32::new(250_000).unwrap();
 
-/// A cluster with bystanders, and callers that are in their way.
+/// A cluster with well-behaved callers (the bystanders), and other callers that compete with them.
 struct Neighborhood {
     cluster: Cluster,
     rng: SimRng,
@@ -49,7 +49,7 @@ impl Neighborhood {
         self.cluster.names().iter().map(|name| self.cluster.store(name).unwrap()).collect()
     }
 
-    /// Holds a lock until the end. The shortest TTL applies for zero.
+    /// Holds a lock until the end of the test. A `ttl` of zero selects the shortest TTL.
     fn hold(&mut self, store: &Store, ttl: Duration) {
         let session = store.session(ttl).wait().unwrap();
         let guard = store.lock(format!("lock{}", self.holders.len())).acquire(&session).wait();
@@ -59,7 +59,8 @@ impl Neighborhood {
     /// Starts callers that repeat a call with pauses. An unexpected error fails the test.
     fn repeat<T, F: IntoFuture<Output = Result<T>, IntoFuture: Send>>(
         &self,
-        (callers, pause): (usize, Duration),
+        callers: usize,
+        pause: Duration,
         call: impl Fn() -> F + Clone + Send + 'static,
         is_expected: fn(&quorate::Error) -> bool,
     ) {
@@ -70,8 +71,11 @@ impl Neighborhood {
             self.cluster.spawn(async move {
                 while !has_ended.load(Ordering::Relaxed) {
                     let future = call().into_future();
-                    if let Some(error) = future.await.err().filter(|error| !is_expected(error)) {
-                        return cluster.fail(format!("a call fails: {error}"));
+                    if let Err(error) = future.await
+                        && !is_expected(&error)
+                    {
+                        cluster.fail(format!("a call fails: {error}"));
+                        return;
                     }
                     cluster.clock().sleep(pause).await;
                 }
@@ -83,7 +87,7 @@ impl Neighborhood {
     fn add_bystanders(&mut self, ttl: Duration, is_expected: fn(&quorate::Error) -> bool) {
         for store in self.members().into_iter().chain([self.client("bystander")]) {
             self.hold(&store, ttl);
-            self.repeat((1, SECOND / 2), move || store.put("bystander", ""), is_expected);
+            self.repeat(1, SECOND / 2, move || store.put("bystander", ""), is_expected);
         }
     }
 
@@ -104,9 +108,13 @@ impl Neighborhood {
     }
 
     fn clients_by_member(&self, count: usize) -> Vec<usize> {
-        let mut counts = BTreeMap::from_iter(self.cluster.names().into_iter().map(|it| (it, 0)));
-        let members = (0..count).filter_map(|at| self.cluster.member_of(&format!("worker{at}")));
-        members.for_each(|member| *counts.get_mut(&member).unwrap() += 1);
+        let mut counts =
+            BTreeMap::from_iter(self.cluster.names().into_iter().map(|name| (name, 0)));
+        for number in 0..count {
+            if let Some(member) = self.cluster.member_of(&format!("worker{number}")) {
+                *counts.get_mut(&member).unwrap() += 1;
+            }
+        }
         counts.into_values().collect()
     }
 }
@@ -119,23 +127,29 @@ fn is_overload(error: &quorate::Error) -> bool {
 #[test]
 fn renewals_overtake_bulk_data_on_a_slow_link() {
     for seed in 0..repetitions(60) {
-        let mut it = Neighborhood::new(seed, |builder| builder.members(1));
-        let store = it.client("slow");
-        let bytes = *it.rng.pick(&[90 << 10, 900_000]).unwrap();
+        let mut neighborhood = Neighborhood::new(seed, |builder| builder.members(1));
+        let store = neighborhood.client("slow");
+        let bytes = *neighborhood.rng.pick(&[90 << 10, 900_000]).unwrap();
         let value = Bytes::from(vec![7; bytes]);
         store.put("large", value.clone()).wait().unwrap();
-        it.hold(&store, Duration::ZERO);
-        it.cluster.limit_client_bandwidth("slow", TWO_MEGABITS).unwrap();
+        neighborhood.hold(&store, Duration::ZERO);
+        neighborhood.cluster.limit_client_bandwidth("slow", TWO_MEGABITS).unwrap();
+
         let writer = store.clone();
         let reader = store;
         if seed % 3 != 1 {
-            it.repeat((40, SECOND), move || writer.put("other", value.clone()), is_overload);
+            neighborhood.repeat(
+                40,
+                SECOND,
+                move || writer.put("other", value.clone()),
+                is_overload,
+            );
         }
         if seed % 3 != 0 {
-            it.repeat((256, SECOND), move || reader.get("large"), is_overload);
+            neighborhood.repeat(256, SECOND, move || reader.get("large"), is_overload);
         }
-        it.run(SECOND * 45);
-        it.finish();
+        neighborhood.run(SECOND * 45);
+        neighborhood.finish();
     }
 }
 
@@ -143,18 +157,23 @@ fn renewals_overtake_bulk_data_on_a_slow_link() {
 #[test]
 fn a_client_stays_with_its_member_while_large_responses_fill_a_slow_link() {
     for seed in 0..repetitions(20) {
-        let mut it = Neighborhood::new(seed, |builder| builder);
-        let store = it.client("slow");
+        let mut neighborhood = Neighborhood::new(seed, |builder| builder);
+        let store = neighborhood.client("slow");
         store.put("large", vec![7; 900_000]).wait().unwrap();
-        it.hold(&store, Duration::ZERO);
-        it.cluster.limit_client_bandwidth("slow", TWO_MEGABITS).unwrap();
-        let member = it.cluster.member_of("slow");
-        it.repeat((2, Duration::ZERO), move || store.get("large").serializable(), is_overload);
+        neighborhood.hold(&store, Duration::ZERO);
+        neighborhood.cluster.limit_client_bandwidth("slow", TWO_MEGABITS).unwrap();
+        let member = neighborhood.cluster.member_of("slow");
+        neighborhood.repeat(
+            2,
+            Duration::ZERO,
+            move || store.get("large").serializable(),
+            is_overload,
+        );
         for _ in 0..30 {
-            it.run(SECOND);
-            assert_eq!(it.cluster.member_of("slow"), member, "seed {seed}");
+            neighborhood.run(SECOND);
+            assert_eq!(neighborhood.cluster.member_of("slow"), member, "seed {seed}");
         }
-        it.finish();
+        neighborhood.finish();
     }
 }
 
@@ -162,17 +181,17 @@ fn a_client_stays_with_its_member_while_large_responses_fill_a_slow_link() {
 #[test]
 fn renewals_overtake_bulk_data_on_the_slow_links_of_a_member() {
     for seed in 0..repetitions(40) {
-        let mut it = Neighborhood::new(seed, |builder| builder);
-        it.add_bystanders(SECOND * 10, is_overload);
-        for member in it.cluster.names() {
-            it.cluster.limit_bandwidth(&member, TWO_MEGABITS).unwrap();
+        let mut neighborhood = Neighborhood::new(seed, |builder| builder);
+        neighborhood.add_bystanders(SECOND * 10, is_overload);
+        for member in neighborhood.cluster.names() {
+            neighborhood.cluster.limit_bandwidth(&member, TWO_MEGABITS).unwrap();
         }
-        let member = it.any_member();
-        let store = it.cluster.store(&member).unwrap();
+        let member = neighborhood.any_member();
+        let store = neighborhood.cluster.store(&member).unwrap();
         let value = Bytes::from(vec![7; 90 << 10]);
-        it.repeat((40, SECOND), move || store.put("large", value.clone()), is_overload);
-        it.run(SECOND * 30);
-        it.finish();
+        neighborhood.repeat(40, SECOND, move || store.put("large", value.clone()), is_overload);
+        neighborhood.run(SECOND * 30);
+        neighborhood.finish();
     }
 }
 
@@ -180,42 +199,53 @@ fn renewals_overtake_bulk_data_on_the_slow_links_of_a_member() {
 #[test]
 fn bystanders_make_progress_beside_greedy_clients() {
     for seed in 0..repetitions(60) {
-        let mut it = Neighborhood::new(seed, |builder| builder);
-        let store = it.client("greedy");
+        let mut neighborhood = Neighborhood::new(seed, |builder| builder);
+        let store = neighborhood.client("greedy");
         let value = Bytes::from(vec![7; 100_000]);
         for first in 0..20 {
             let puts = (0..100).map(|at| Op::put(format!("keys/{first}/{at}"), ""));
             store.txn().then(puts.collect::<Vec<_>>()).wait().unwrap();
         }
         store.put("large", value.clone()).wait().unwrap();
-        it.add_bystanders(Duration::ZERO, |_| false);
+        neighborhood.add_bystanders(Duration::ZERO, |_| false);
         // The simulation has no processor time, so the links between the members limit the rate.
-        for member in it.cluster.names() {
-            it.cluster.limit_bandwidth(&member, NonZeroU32::new(1_000_000).unwrap()).unwrap();
+        for member in neighborhood.cluster.names() {
+            neighborhood
+                .cluster
+                .limit_bandwidth(&member, NonZeroU32::new(1_000_000).unwrap())
+                .unwrap();
         }
+
         let exists = || Compare::version(KeyRange::prefix("keys/")).greater_than(0);
         let scan = move |store: &Store| (0..99).fold(store.txn(), |txn, _| txn.when(exists()));
-        for number in 0..=it.rng.below(3) {
-            let store = it.client(&format!("greedy{number}"));
+        for number in 0..=neighborhood.rng.below(3) {
+            let store = neighborhood.client(&format!("greedy{number}"));
             let value = value.clone();
             match (seed + number) % 3 {
-                0 => it.repeat((100, SECOND), move || store.put("k", value.clone()), is_overload),
+                0 => neighborhood.repeat(
+                    100,
+                    SECOND,
+                    move || store.put("k", value.clone()),
+                    is_overload,
+                ),
                 1 => {
-                    it.repeat(
-                        (2, SECOND),
+                    neighborhood.repeat(
+                        2,
+                        SECOND,
                         move || scan(&store).then(Op::put("k", "")),
                         is_overload,
                     );
                 }
-                _ => it.repeat(
-                    (9, SECOND),
+                _ => neighborhood.repeat(
+                    9,
+                    SECOND,
                     move || store.put("large", "").ignore_value(),
                     is_overload,
                 ),
             }
         }
-        it.run(SECOND * 8);
-        it.finish();
+        neighborhood.run(SECOND * 8);
+        neighborhood.finish();
     }
 }
 
@@ -225,13 +255,15 @@ fn nearly_full_disks_recover_after_a_deletion() {
     for seed in 0..repetitions(60) {
         let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(16 << 10);
         let count = if seed % 3 == 0 { 1 } else { 3 };
-        let mut it = Neighborhood::new(seed, |builder| builder.members(count).config(small));
+        let mut neighborhood =
+            Neighborhood::new(seed, |builder| builder.members(count).config(small));
         for position in 0..count {
-            let disk = it.cluster.shared.world.lock().nodes[position].disk.clone();
-            disk.set_capacity(Some(disk.used() + (2 << 20) + it.rng.below(50_000)));
+            let disk = neighborhood.cluster.shared.world.lock().machines[position].disk.clone();
+            disk.set_capacity(Some(disk.used() + (2 << 20) + neighborhood.rng.below(50_000)));
         }
-        it.add_bystanders(Duration::ZERO, quorate::Error::is_no_space);
-        let store = it.client("filler");
+
+        neighborhood.add_bystanders(Duration::ZERO, quorate::Error::is_no_space);
+        let store = neighborhood.client("filler");
         let value = Bytes::from(vec![7; 10_000]);
         let put = |key: String| {
             let fits = |_: &_| {
@@ -240,28 +272,33 @@ fn nearly_full_disks_recover_after_a_deletion() {
                     result.as_ref().err().is_none_or(quorate::Error::is_no_space),
                     "{result:?}"
                 );
-                it.run(if result.is_ok() { SECOND / 100 } else { SECOND });
+                neighborhood.run(if result.is_ok() { SECOND / 100 } else { SECOND });
                 result.is_ok()
             };
             (0..15).find(fits).is_some()
         };
+
         store.queue("jobs").enqueue("job").wait().unwrap();
-        // The history gives way by itself.
+        // Overwriting one key always fits, because the cluster compacts its history when space is
+        // low.
         assert!((0..400).all(|_| put("same".to_owned())), "seed {seed}");
         let filled = (0..999).take_while(|at| put(format!("data/{}/{at}", at % 2))).count();
         assert!((90..210).contains(&filled), "seed {seed}: {filled} keys fit");
+
         let session = store.session(Duration::ZERO).wait().unwrap();
-        // Keys with the names of lock entries cannot carry data into the margin.
+        // A write must not use the reserved disk space just because its keys look like lock
+        // entries.
         let lease = session.lease();
         let entry = |at| Op::put(format!("{at}/{lease}"), "").lease(lease);
         let entries = store.txn().then((0..99).map(entry).collect::<Vec<_>>()).wait();
         assert!(entries.unwrap_err().is_no_space(), "seed {seed}");
+
         let job = store.queue("jobs").claim(&session).wait().unwrap();
         job.ack().then(Op::put("result", "ok")).wait().unwrap();
         let guard = store.lock("cleanup").acquire(&session).wait().unwrap();
         guard.store().txn().then(Op::delete(KeyRange::prefix("data/0/"))).wait().unwrap();
         assert!((0..filled / 4).all(|at| put(format!("more/{at}"))), "seed {seed}");
-        it.finish();
+        neighborhood.finish();
     }
 }
 
@@ -270,26 +307,28 @@ fn nearly_full_disks_recover_after_a_deletion() {
 fn a_member_with_a_smaller_disk_returns_after_a_deletion() {
     for seed in 0..repetitions(40) {
         let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(32 << 10);
-        let mut it = Neighborhood::new(seed, |builder| builder.config(small));
-        let disks = [0, 1].map(|at| it.cluster.shared.world.lock().nodes[at].disk.clone());
+        let mut neighborhood = Neighborhood::new(seed, |builder| builder.config(small));
+        let disks =
+            [0, 1].map(|at| neighborhood.cluster.shared.world.lock().machines[at].disk.clone());
         for (disk, kib) in disks.iter().zip([2_000, if seed % 2 == 0 { 99_999 } else { 3_000 }]) {
-            disk.set_capacity(Some(disk.used() + (kib << 10) + it.rng.below(50_000)));
+            disk.set_capacity(Some(disk.used() + (kib << 10) + neighborhood.rng.below(50_000)));
         }
-        let full = it.members().remove(0);
-        let store = it.members().remove(2);
-        it.hold(&store, SECOND * 10);
-        for at in 0..160 + it.rng.below(50) {
+        let full = neighborhood.members().remove(0);
+        let store = neighborhood.members().remove(2);
+        neighborhood.hold(&store, SECOND * 10);
+        for at in 0..160 + neighborhood.rng.below(50) {
             let put = store.put(format!("data/{at:03}"), vec![7; 20_000]).wait();
             assert!(put.as_ref().err().is_none_or(quorate::Error::is_no_space), "{put:?}");
-            it.run(SECOND / 10);
+            neighborhood.run(SECOND / 10);
         }
         assert!(full.put("k", "").wait().unwrap_err().is_no_space(), "seed {seed}");
+
         let deleted = store.delete("data/020".."data0").wait().unwrap();
         store.compact(deleted.header.revision).wait().unwrap();
-        it.run(SECOND * 120);
+        neighborhood.run(SECOND * 120);
         let put = full.put("k", "").wait();
         assert!(put.is_ok(), "seed {seed}: {put:?} with the files {:?}", disks[0].paths());
-        it.finish();
+        neighborhood.finish();
     }
 }
 
@@ -297,22 +336,24 @@ fn a_member_with_a_smaller_disk_returns_after_a_deletion() {
 #[test]
 fn no_client_loses_its_session_if_two_of_five_members_are_cut_off() {
     for seed in 0..repetitions(40) {
-        let mut it = Neighborhood::new(seed, |builder| builder.members(5));
+        let mut neighborhood = Neighborhood::new(seed, |builder| builder.members(5));
         for at in 0..30 {
-            it.hold(&it.client(&format!("worker{at}")), Duration::ZERO);
+            neighborhood.hold(&neighborhood.client(&format!("worker{at}")), Duration::ZERO);
         }
-        let leader = it.cluster.leader().unwrap();
-        let mut names = it.cluster.names();
+
+        let leader = neighborhood.cluster.leader().unwrap();
+        let mut names = neighborhood.cluster.names();
         names.retain(|name| *name != leader);
-        names.rotate_left(it.rng.position(4));
+        names.rotate_left(neighborhood.rng.position(4));
         let minority: Vec<_> = names.drain(..2).collect();
-        for (one, other) in
-            minority.iter().flat_map(|it| names.iter().chain([&leader]).map(move |b| (it, b)))
-        {
-            it.cluster.cut(one, other).and(it.cluster.cut(other, one)).unwrap();
+        for one in &minority {
+            for other in names.iter().chain([&leader]) {
+                neighborhood.cluster.cut(one, other).unwrap();
+                neighborhood.cluster.cut(other, one).unwrap();
+            }
         }
-        it.run(SECOND * 20);
-        it.finish();
+        neighborhood.run(SECOND * 20);
+        neighborhood.finish();
     }
 }
 
@@ -320,20 +361,24 @@ fn no_client_loses_its_session_if_two_of_five_members_are_cut_off() {
 #[test]
 fn the_clients_spread_again_after_the_members_have_restarted_in_turn() {
     for seed in 0..repetitions(10) {
-        let mut it = Neighborhood::new(seed, |builder| builder);
+        let mut neighborhood = Neighborhood::new(seed, |builder| builder);
         for at in 0..45 {
-            it.hold(&it.client(&format!("worker{at}")), SECOND * 10);
+            neighborhood.hold(&neighborhood.client(&format!("worker{at}")), SECOND * 10);
         }
-        for member in it.cluster.names() {
-            it.cluster.crash(&member).unwrap();
-            it.run(SECOND * 2);
-            it.cluster.start(&member).unwrap();
-            it.run(SECOND * 2);
+        for member in neighborhood.cluster.names() {
+            neighborhood.cluster.crash(&member).unwrap();
+            neighborhood.run(SECOND * 2);
+            neighborhood.cluster.start(&member).unwrap();
+            neighborhood.run(SECOND * 2);
         }
-        assert!(it.clients_by_member(45)[2] < 10, "{:?}", it.clients_by_member(45));
-        it.run(SECOND * 40);
-        let counts = it.clients_by_member(45);
+        assert!(
+            neighborhood.clients_by_member(45)[2] < 10,
+            "{:?}",
+            neighborhood.clients_by_member(45)
+        );
+        neighborhood.run(SECOND * 40);
+        let counts = neighborhood.clients_by_member(45);
         assert!(counts.iter().all(|count| (11..=19).contains(count)), "seed {seed}: {counts:?}");
-        it.finish();
+        neighborhood.finish();
     }
 }

@@ -1,4 +1,4 @@
-//! Scenarios with clients that are no members.
+//! Scenarios with clients that are not members.
 
 use std::time::Duration;
 
@@ -56,10 +56,12 @@ impl Scenario {
             let result = write.await;
             sender.send(result).unwrap();
         });
+
         assert!(self.cluster.run_until(SECOND, |_| revision(&member) > before).unwrap());
         self.cluster.reset_connection(client).unwrap();
         self.cluster.pause_client(client, SECOND / 2).unwrap();
         meanwhile();
+
         self.run(SECOND / 10);
         let applied = revision(&member);
         assert!(receiver.try_recv().is_err(), "the response has arrived");
@@ -73,7 +75,7 @@ impl Scenario {
     }
 
     fn applied_entries(&self) -> u64 {
-        self.cluster.shared.world.lock().newest().unwrap().machine().applied().0.get()
+        self.cluster.shared.world.lock().machines.newest().unwrap().machine().applied().0.get()
     }
 }
 
@@ -145,10 +147,10 @@ fn the_refusal_of_a_repeat_has_an_unknown_outcome() {
 #[test]
 fn a_session_outlives_a_member_that_fails_in_any_way() {
     let faults: [fn(&Scenario, &str) -> quorate::Result<()>; 4] = [
-        |it, member| it.cluster.isolate(member),
-        |it, member| it.cluster.stall_disk(member, SECOND * 60),
-        |it, member| it.cluster.pause(member, SECOND * 60),
-        |it, member| it.cluster.cut_power(member),
+        |scenario, member| scenario.cluster.isolate(member),
+        |scenario, member| scenario.cluster.stall_disk(member, SECOND * 60),
+        |scenario, member| scenario.cluster.pause(member, SECOND * 60),
+        |scenario, member| scenario.cluster.cut_power(member),
     ];
     for (number, fault) in faults.into_iter().enumerate() {
         for is_leader in [false, true] {
@@ -173,7 +175,9 @@ fn a_session_is_valid_although_its_grant_has_taken_longer_than_its_ttl() {
     for is_client in [false, true] {
         let scenario = Scenario::for_clients();
         let store = if is_client { scenario.client("worker", "a") } else { scenario.store("a") };
-        ["b", "c"].into_iter().for_each(|name| scenario.cluster.isolate(name).unwrap());
+        for name in ["b", "c"] {
+            scenario.cluster.isolate(name).unwrap();
+        }
         let opened = scenario.start(store.session(Duration::ZERO).timeout(SECOND * 60));
         scenario.run(SECOND * 15);
         scenario.cluster.heal();
@@ -198,7 +202,7 @@ fn the_progress_of_a_set_covers_a_watcher_that_was_added_after_the_request() {
     assert!(matches!(update, Ok(WatchUpdate::Progress(at)) if at >= created), "{update:?}");
 }
 
-/// On the state of the next member, the waiter would have no predecessor.
+/// The next member lags and does not know the holder, so it would wrongly grant the lock.
 #[test]
 fn a_member_that_lags_does_not_serve_a_client() {
     let scenario = Scenario::for_clients();
@@ -270,7 +274,7 @@ fn a_job_causes_one_claim_however_many_clients_wait() {
     for jobs in 1..=3 {
         let before = scenario.applied_entries();
         scenario.wait(scenario.store("b").queue("jobs").enqueue("job")).unwrap();
-        // Later, the clients would spread over the members.
+        // Run only briefly, because the clients soon spread over the members.
         scenario.run(SECOND / 20);
         assert_eq!(
             scenario.applied_entries() - before,

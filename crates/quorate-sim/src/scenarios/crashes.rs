@@ -49,22 +49,36 @@ impl Scenario {
 /// LIN-16. In each cluster, another survivor lacks the last entry, or none does.
 #[test]
 fn one_election_replaces_a_crashed_leader_in_a_tenth_of_the_timeout() {
-    let sizes = [3, 5].into_iter().flat_map(|size| (0..size).map(move |behind| (size, behind)));
-    for ((size, behind), seed) in sizes.flat_map(|it| (0..repetitions(4)).map(move |n| (it, n))) {
-        let cluster = with_default_timers(seed).members(size).build().unwrap();
-        let leader = cluster.wait_for_leader().unwrap();
-        cluster.run_for(ELECTION).unwrap();
-        let before = term(&cluster, &leader);
-        let mut others = cluster.names();
-        others.retain(|name| *name != leader);
-        others.get(behind).into_iter().for_each(|name| cluster.cut(&leader, name).unwrap());
-        time_of_put(&cluster, &cluster.store(&leader).unwrap());
-        cluster.heal();
-        cluster.crash(&leader).unwrap();
-        let time = time_of_put(&cluster, &cluster.store(&others[0]).unwrap());
-        assert!(time < ELECTION / 10, "{time:?} with {size} members and seed {seed}");
-        assert_eq!(term(&cluster, &others[0]), before + 1);
+    for size in [3, 5] {
+        for behind in 0..size {
+            for seed in 0..repetitions(4) {
+                replace_crashed_leader(size, behind, seed);
+            }
+        }
     }
+}
+
+/// Crashes the leader while the follower at position `behind` lacks the last entry.
+///
+/// If there is no follower at that position, all followers have the entry.
+fn replace_crashed_leader(size: usize, behind: usize, seed: u64) {
+    let cluster = with_default_timers(seed).members(size).build().unwrap();
+    let leader = cluster.wait_for_leader().unwrap();
+    cluster.run_for(ELECTION).unwrap();
+    let before = term(&cluster, &leader);
+    let mut others = cluster.names();
+    others.retain(|name| *name != leader);
+
+    if let Some(name) = others.get(behind) {
+        cluster.cut(&leader, name).unwrap();
+    }
+    time_of_put(&cluster, &cluster.store(&leader).unwrap());
+    cluster.heal();
+    cluster.crash(&leader).unwrap();
+
+    let time = time_of_put(&cluster, &cluster.store(&others[0]).unwrap());
+    assert!(time < ELECTION / 10, "{time:?} with {size} members and seed {seed}");
+    assert_eq!(term(&cluster, &others[0]), before + 1);
 }
 
 /// LIN-16
@@ -83,96 +97,103 @@ fn a_voter_that_has_vanished_delays_the_election_by_a_tick() {
 /// LIN-16
 #[test]
 fn a_client_of_the_crashed_leader_writes_again_at_once() {
-    let it = Scenario::with_default_timers();
-    let store = it.client("worker", &it.leader);
-    it.cluster.crash(&it.leader).unwrap();
-    assert!(time_of_put(&it.cluster, &store) < ELECTION / 10);
+    let scenario = Scenario::with_default_timers();
+    let store = scenario.client("worker", &scenario.leader);
+    scenario.cluster.crash(&scenario.leader).unwrap();
+    assert!(time_of_put(&scenario.cluster, &store) < ELECTION / 10);
 }
 
-/// LIN-16, LSE-30. The witness hears nothing that could void its evidence.
+/// LIN-16, LSE-30. The link to the witness is cut, so no message of the leader disproves the
+/// report.
 #[test]
 fn one_false_witness_deposes_no_leader_and_ends_no_session() {
-    let it = Scenario::with_default_timers();
-    let [witness, other] = &it.others;
-    let sessions = [&it.leader, other].map(|name| it.tied_session(&it.store(name)));
-    let before = term(&it.cluster, &it.leader);
+    let scenario = Scenario::with_default_timers();
+    let [witness, other] = &scenario.others;
+    let sessions =
+        [&scenario.leader, other].map(|name| scenario.tied_session(&scenario.store(name)));
+    let before = term(&scenario.cluster, &scenario.leader);
     for _ in 0..20 {
-        it.cluster.heal();
-        it.cluster.report_gone(&it.leader, witness, Duration::ZERO).unwrap();
-        it.cluster.report_gone(other, witness, Duration::ZERO).unwrap();
-        it.cluster.cut(&it.leader, witness).unwrap();
-        it.run(ELECTION / 4);
+        scenario.cluster.heal();
+        scenario.cluster.report_gone(&scenario.leader, witness, Duration::ZERO).unwrap();
+        scenario.cluster.report_gone(other, witness, Duration::ZERO).unwrap();
+        scenario.cluster.cut(&scenario.leader, witness).unwrap();
+        scenario.run(ELECTION / 4);
     }
-    assert_eq!(term(&it.cluster, other), before);
-    assert!(sessions.iter().all(|session| it.exists(session, other)));
+    assert_eq!(term(&scenario.cluster, other), before);
+    assert!(sessions.iter().all(|session| scenario.exists(session, other)));
 }
 
 /// LSE-30, LSE-11
 #[test]
 fn a_crash_ends_only_the_sessions_that_have_chosen_that() {
     for is_leader in [false, true] {
-        let it = Scenario::with_default_timers();
-        let [follower, survivor] = &it.others;
-        let member = if is_leader { &it.leader } else { follower };
-        let plain = it.wait(it.store(member).session(LONG_TTL)).unwrap();
-        let [tied, other] = [member, survivor].map(|name| it.tied_session(&it.store(name)));
-        it.cluster.crash(member).unwrap();
-        it.run(ELECTION / 10);
-        assert!(!it.exists(&tied, survivor));
-        assert!(it.exists(&plain, survivor) && it.exists(&other, survivor));
+        let scenario = Scenario::with_default_timers();
+        let [follower, survivor] = &scenario.others;
+        let member = if is_leader { &scenario.leader } else { follower };
+        let plain = scenario.wait(scenario.store(member).session(LONG_TTL)).unwrap();
+        let [tied, other] =
+            [member, survivor].map(|name| scenario.tied_session(&scenario.store(name)));
+        scenario.cluster.crash(member).unwrap();
+        scenario.run(ELECTION / 10);
+        assert!(!scenario.exists(&tied, survivor));
+        assert!(scenario.exists(&plain, survivor) && scenario.exists(&other, survivor));
     }
 }
 
 /// LSE-30
 #[test]
 fn a_restart_ends_the_sessions_of_the_previous_boot_and_late_evidence_ends_no_others() {
-    let it = Scenario::with_default_timers();
-    let [member, other] = &it.others;
-    let old = it.tied_session(&it.store(member));
-    for witness in [&it.leader, other] {
-        it.cluster.report_gone(member, witness, ELECTION * 5).unwrap();
+    let scenario = Scenario::with_default_timers();
+    let [member, other] = &scenario.others;
+    let old = scenario.tied_session(&scenario.store(member));
+    for witness in [&scenario.leader, other] {
+        scenario.cluster.report_gone(member, witness, ELECTION * 5).unwrap();
     }
-    it.cluster.cut_power(member).unwrap();
-    it.run(ELECTION);
-    assert!(it.exists(&old, other));
-    it.cluster.start(member).unwrap();
-    it.run(ELECTION);
-    assert!(!it.exists(&old, other));
+    scenario.cluster.cut_power(member).unwrap();
+    scenario.run(ELECTION);
+    assert!(scenario.exists(&old, other));
+    scenario.cluster.start(member).unwrap();
+    scenario.run(ELECTION);
+    assert!(!scenario.exists(&old, other));
 
-    let new = it.tied_session(&it.store(member));
-    it.cluster.pause(member, ELECTION * 4).unwrap();
-    it.run(ELECTION * 4);
-    assert!(it.exists(&new, other));
+    let new = scenario.tied_session(&scenario.store(member));
+    scenario.cluster.pause(member, ELECTION * 4).unwrap();
+    scenario.run(ELECTION * 4);
+    assert!(scenario.exists(&new, other));
 }
 
 /// LSE-31. The client is paused, so that it does not return.
 #[test]
 fn a_closed_connection_ends_the_session_of_a_client_after_the_grace() {
-    let it = Scenario::with_default_timers();
-    let store = it.client("worker", &it.others[0]);
-    let plain = it.wait(store.session(LONG_TTL)).unwrap();
-    let tied = it.tied_session(&store);
-    let of_other = it.tied_session(&it.wait(it.cluster.connect("other", Access::all())).unwrap());
-    it.cluster.reset_connection("worker").unwrap();
-    it.cluster.pause_client("worker", ELECTION * 2).unwrap();
-    it.run(ELECTION * 3 / 10);
-    assert!(it.exists(&tied, &it.leader));
-    it.run(ELECTION / 10);
-    assert!(!it.exists(&tied, &it.leader));
-    assert!(it.exists(&plain, &it.leader) && it.exists(&of_other, &it.leader));
+    let scenario = Scenario::with_default_timers();
+    let store = scenario.client("worker", &scenario.others[0]);
+    let plain = scenario.wait(store.session(LONG_TTL)).unwrap();
+    let tied = scenario.tied_session(&store);
+    let of_other = scenario
+        .tied_session(&scenario.wait(scenario.cluster.connect("other", Access::all())).unwrap());
+    scenario.cluster.reset_connection("worker").unwrap();
+    scenario.cluster.pause_client("worker", ELECTION * 2).unwrap();
+    scenario.run(ELECTION * 3 / 10);
+    assert!(scenario.exists(&tied, &scenario.leader));
+    scenario.run(ELECTION / 10);
+    assert!(!scenario.exists(&tied, &scenario.leader));
+    assert!(
+        scenario.exists(&plain, &scenario.leader) && scenario.exists(&of_other, &scenario.leader)
+    );
 }
 
 /// LSE-31. The next regular renewal would be after a third of the TTL.
 #[test]
 fn a_client_that_returns_too_late_learns_at_once_that_its_session_has_ended() {
     for is_leader in [false, true] {
-        let it = Scenario::with_default_timers();
-        let store = it.client("worker", if is_leader { &it.leader } else { &it.others[0] });
-        let plain = it.wait(store.session(LONG_TTL)).unwrap();
-        let tied = it.tied_session(&store);
-        it.cluster.reset_connection("worker").unwrap();
-        it.cluster.pause_client("worker", ELECTION).unwrap();
-        it.run(ELECTION * 3 / 2);
+        let scenario = Scenario::with_default_timers();
+        let store = scenario
+            .client("worker", if is_leader { &scenario.leader } else { &scenario.others[0] });
+        let plain = scenario.wait(store.session(LONG_TTL)).unwrap();
+        let tied = scenario.tied_session(&store);
+        scenario.cluster.reset_connection("worker").unwrap();
+        scenario.cluster.pause_client("worker", ELECTION).unwrap();
+        scenario.run(ELECTION * 3 / 2);
         assert!(tied.is_lost() && !plain.is_lost());
     }
 }
@@ -180,13 +201,13 @@ fn a_client_that_returns_too_late_learns_at_once_that_its_session_has_ended() {
 /// LSE-31
 #[test]
 fn a_client_that_stalls_before_its_crash_loses_its_session_after_the_grace() {
-    let it = Scenario::with_default_timers();
-    let session = it.tied_session(&it.client("worker", &it.others[0]));
-    it.cluster.pause_client("worker", ELECTION * 10).unwrap();
-    it.run(ELECTION * 3);
-    it.cluster.reset_connection("worker").unwrap();
-    it.run(ELECTION / 2);
-    assert!(!it.exists(&session, &it.leader));
+    let scenario = Scenario::with_default_timers();
+    let session = scenario.tied_session(&scenario.client("worker", &scenario.others[0]));
+    scenario.cluster.pause_client("worker", ELECTION * 10).unwrap();
+    scenario.run(ELECTION * 3);
+    scenario.cluster.reset_connection("worker").unwrap();
+    scenario.run(ELECTION / 2);
+    assert!(!scenario.exists(&session, &scenario.leader));
 }
 
 /// LSE-31
@@ -201,14 +222,17 @@ fn a_client_keeps_its_session_if_it_returns_or_its_member_fails() {
     ];
     for (number, fault) in faults.into_iter().enumerate() {
         for is_leader in [false, true] {
-            let it = Scenario::with_default_timers();
-            let member = if is_leader { &it.leader } else { &it.others[0] };
-            let session = it.tied_session(&it.client("worker", member));
-            fault(&it.cluster, member).unwrap();
-            it.run(ELECTION * 5);
-            it.cluster.heal();
-            it.run(ELECTION * 3);
-            assert!(it.exists(&session, &it.others[1]), "fault {number}, leader: {is_leader}");
+            let scenario = Scenario::with_default_timers();
+            let member = if is_leader { &scenario.leader } else { &scenario.others[0] };
+            let session = scenario.tied_session(&scenario.client("worker", member));
+            fault(&scenario.cluster, member).unwrap();
+            scenario.run(ELECTION * 5);
+            scenario.cluster.heal();
+            scenario.run(ELECTION * 3);
+            assert!(
+                scenario.exists(&session, &scenario.others[1]),
+                "fault {number}, leader: {is_leader}"
+            );
         }
     }
 }
@@ -217,30 +241,34 @@ fn a_client_keeps_its_session_if_it_returns_or_its_member_fails() {
 #[test]
 fn a_reset_ends_no_session_while_another_member_is_silent() {
     for silent in 0..2 {
-        let it = Scenario::with_default_timers();
-        let session = it.tied_session(&it.client("worker", &it.leader));
-        it.cluster.pause(&it.others[silent], ELECTION * 5).unwrap();
-        it.cluster.reset_connection("worker").unwrap();
-        it.run(ELECTION);
-        assert!(it.exists(&session, &it.leader));
+        let scenario = Scenario::with_default_timers();
+        let session = scenario.tied_session(&scenario.client("worker", &scenario.leader));
+        scenario.cluster.pause(&scenario.others[silent], ELECTION * 5).unwrap();
+        scenario.cluster.reset_connection("worker").unwrap();
+        scenario.run(ELECTION);
+        assert!(scenario.exists(&session, &scenario.leader));
     }
 }
 
-/// LSE-31. The callers on the member have all the pending requests that it accepts.
+/// LSE-31. Local callers fill the member up to its limit of pending requests.
 #[test]
 fn an_overloaded_member_records_the_return_of_a_client() {
-    let config = |it: Config| default_timers(it).max_pending_requests(64);
-    let it = Scenario::replayed(Builder::new(Seed::new(7)).config(config));
-    let session = it.tied_session(&it.client("worker", &it.leader));
-    it.cluster.reset_connection("worker").unwrap();
-    it.cluster.pause_client("worker", ELECTION / 20).unwrap();
-    it.run(ELECTION / 40);
-    it.cluster.names().iter().for_each(|name| it.cluster.stall_disk(name, ELECTION / 10).unwrap());
-    for put in (0..100).map(|_| it.store(&it.leader).put("k", "")) {
-        it.cluster.spawn(async { drop(put.await) });
+    let config = |config: Config| default_timers(config).max_pending_requests(64);
+    let scenario = Scenario::replayed(Builder::new(Seed::new(7)).config(config));
+    let session = scenario.tied_session(&scenario.client("worker", &scenario.leader));
+    scenario.cluster.reset_connection("worker").unwrap();
+    scenario.cluster.pause_client("worker", ELECTION / 20).unwrap();
+    scenario.run(ELECTION / 40);
+    for name in &scenario.cluster.names() {
+        scenario.cluster.stall_disk(name, ELECTION / 10).unwrap();
     }
-    it.run(ELECTION);
-    assert!(it.exists(&session, &it.leader));
+    for put in (0..100).map(|_| scenario.store(&scenario.leader).put("k", "")) {
+        scenario.cluster.spawn(async {
+            let _ = put.await;
+        });
+    }
+    scenario.run(ELECTION);
+    assert!(scenario.exists(&session, &scenario.leader));
 }
 
 /// LSE-31. The client leaves its paused member, and is paused itself when that member continues.
@@ -261,20 +289,20 @@ fn a_member_that_was_silent_reports_no_crash() {
 /// LSE-32
 #[test]
 fn a_session_that_ends_on_a_crash_promises_no_time_and_cannot_be_adopted() {
-    let it = Scenario::with_default_timers();
-    for store in [it.store(&it.leader), it.client("worker", &it.leader)] {
-        let tied = it.tied_session(&store);
-        let plain = it.wait(store.session(LONG_TTL)).unwrap();
-        let guard = it.wait(store.lock("l").acquire(&tied)).unwrap();
+    let scenario = Scenario::with_default_timers();
+    for store in [scenario.store(&scenario.leader), scenario.client("worker", &scenario.leader)] {
+        let tied = scenario.tied_session(&store);
+        let plain = scenario.wait(store.session(LONG_TTL)).unwrap();
+        let guard = scenario.wait(store.lock("l").acquire(&tied)).unwrap();
         let before = guard.valid_until();
-        it.run(ELECTION);
+        scenario.run(ELECTION);
         assert!(guard.valid_until() < plain.valid_until().checked_sub(LONG_TTL / 2).unwrap());
         assert!(before < tied.valid_until() && tied.remaining().is_zero() && !guard.is_lost());
 
         let adopt = |session: &Session| store.session(LONG_TTL).lease(session.lease());
-        assert!(it.wait(adopt(&tied)).unwrap_err().is_invalid());
-        assert!(it.wait(adopt(&plain).end_on_crash()).unwrap_err().is_invalid());
-        it.run(ELECTION);
-        assert!(it.exists(&tied, &it.leader));
+        assert!(scenario.wait(adopt(&tied)).unwrap_err().is_invalid());
+        assert!(scenario.wait(adopt(&plain).end_on_crash()).unwrap_err().is_invalid());
+        scenario.run(ELECTION);
+        assert!(scenario.exists(&tied, &scenario.leader));
     }
 }

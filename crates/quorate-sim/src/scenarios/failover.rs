@@ -86,10 +86,12 @@ impl OpenSessions {
             // The old leader's own sessions end with its process, or cannot be renewed.
             sessions.retain(|(member, _)| *member != leader);
         }
+
         cluster.run_for(*ttl * 5 / 4).unwrap();
         assert_ne!(cluster.wait_for_leader().unwrap(), leader, "{loss:?}");
         let lost = sessions.iter().filter(|(_, session)| session.is_lost()).count();
         assert_eq!(lost, 0, "lost of {} sessions (TTL {ttl:?}): {loss:?}", sessions.len());
+
         if matches!(loss, LeaderLoss::Crash | LeaderLoss::PowerLoss) {
             cluster.start(&leader).unwrap();
         }
@@ -138,7 +140,9 @@ fn sessions_outlive_elections_with_the_shortest_election_timeout() {
 
 /// Cuts all links for 30 seconds, so that the cluster has no majority.
 fn isolate_all(cluster: &Cluster) {
-    cluster.names().iter().for_each(|name| cluster.isolate(name).unwrap());
+    for name in &cluster.names() {
+        cluster.isolate(name).unwrap();
+    }
     let clock = cluster.clock();
     let cluster = cluster.clone();
     cluster.clone().spawn(async move {
@@ -175,6 +179,7 @@ fn a_candidate_leads_again_after_30_s_without_a_majority() {
         }
         cluster.run_for(Duration::from_secs(5)).unwrap();
         assert_eq!(tokens.lock().len(), 1);
+
         isolate_all(&cluster);
         cluster.run_for(Duration::from_secs(30)).unwrap();
         let before = tokens.lock().len();
@@ -191,7 +196,8 @@ fn a_blocking_candidate_leads_again_after_30_s_without_a_majority() {
         let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
         let terms = Cell::new(0);
         let lead = store.election("e").lead("", async |leadership| {
-            if terms.replace(terms.get() + 1) == 0 {
+            terms.set(terms.get() + 1);
+            if terms.get() == 1 {
                 isolate_all(&cluster);
                 while !leadership.is_lost() {
                     leadership.store().txn().then(Op::put("leader", "")).wait()?;
@@ -214,7 +220,8 @@ fn only_a_stalled_holder_with_a_stall_timeout_loses_its_role() {
         let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
         let runs = Cell::new(0);
         let hold = store.lock("l").hold(async |guard| {
-            if runs.replace(runs.get() + 1) == 0 {
+            runs.set(runs.get() + 1);
+            if runs.get() == 1 {
                 assert_eq!(guard.lost().wait_timeout(secs(blocked)), is_lost);
             }
             cluster.clock().sleep(secs(40)).await;

@@ -89,7 +89,9 @@ fn a_claim_returns_an_urgent_job_enqueued_concurrently() {
         scenario.wait(queue.enqueue("late").priority(9)).unwrap();
         let urgent = queue.enqueue("urgent").priority(1);
         scenario.cluster.spawn(async move { assert!(urgent.await.is_ok()) });
-        (0..steps).for_each(|_| assert!(scenario.cluster.shared.step()));
+        for _ in 0..steps {
+            assert!(scenario.cluster.shared.step());
+        }
         let job = scenario.wait(queue.try_claim(&session)).unwrap().unwrap();
         assert_eq!(job.value(), b"urgent", "after {steps} steps");
     }

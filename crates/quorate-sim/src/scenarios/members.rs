@@ -22,7 +22,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::selftest::watch_checks::WatchChecks;
-use crate::world::process::{InterruptedIo, PowerFailure};
+use crate::world::stop::{InterruptedIo, PowerFailure};
 use crate::{Builder, Cluster, MemoryDisk, Seed};
 use quorate::internals::{Core, EntryKind, RaftRole};
 use quorate::members::{MemberList, MemberRole, MemberState, Members};
@@ -99,7 +99,9 @@ impl MemberScenario {
 
     /// Starts a call whose result does not matter.
     fn begin<T: Send + 'static>(&self, call: Call<T>) {
-        self.spawn(async move { drop(call.await) });
+        self.spawn(async move {
+            let _ = call.await;
+        });
     }
 
     /// Starts a replica with an empty disk, and waits until it is a member, but not for its data.
@@ -150,7 +152,9 @@ impl MemberScenario {
     /// Starts replicas with empty disks at the same time, and waits until they are ready.
     #[track_caller]
     fn start_replicas(&self, names: &str) {
-        names.split(' ').for_each(|name| self.join(name, name).unwrap());
+        for name in names.split(' ') {
+            self.join(name, name).unwrap();
+        }
         self.await_ready(names);
     }
 
@@ -190,8 +194,10 @@ impl MemberScenario {
     fn damage(&self, name: &str) {
         self.crash(name).unwrap();
         let disk = self.disk(name);
-        let log =
-            disk.paths().into_iter().rfind(|path| path.extension().is_some_and(|it| it == "wal"));
+        let log = disk
+            .paths()
+            .into_iter()
+            .rfind(|path| path.extension().is_some_and(|extension| extension == "wal"));
         disk.edit(&log.unwrap(), |bytes| bytes[300] ^= 1).unwrap();
         let position = self.position(name).unwrap();
         self.shared.world.lock().notify_damaged(position);
@@ -203,7 +209,7 @@ impl MemberScenario {
     fn interrupt_creation(&self, name: &str, operations: u64, power: PowerFailure) -> bool {
         self.wait_until(|| self.with_machine(name, |node| node.running_plan().is_some()).unwrap());
         let position = self.position(name).unwrap();
-        self.shared.world.lock().stop(position, InterruptedIo::Job(operations), power);
+        self.shared.world.lock().stopper().stop(position, InterruptedIo::Job(operations), power);
         self.disk(name).counters().failed_operations > 0
     }
 
@@ -212,7 +218,7 @@ impl MemberScenario {
         self.cut(from, to).unwrap();
         let from = self.position(from).unwrap();
         let to = self.position(to).unwrap();
-        self.shared.world.lock().drop_envelopes(from, to);
+        self.shared.world.lock().cx.queue.drop_envelopes(from, to);
     }
 
     #[track_caller]
@@ -234,7 +240,8 @@ impl MemberScenario {
             loop {
                 let began = clock.now();
                 if let Err(error) = store.put("load", "1").await {
-                    return cluster.fail(format!("a write fails: {error}"));
+                    cluster.fail(format!("a write fails: {error}"));
+                    return;
                 }
                 let took = clock.now().saturating_sub(began);
                 let mut longest = measured.lock();
@@ -265,7 +272,7 @@ impl MemberScenario {
     #[track_caller]
     fn assert_obstacle(&self, name: &str, text: &str) {
         let obstacle = self.inspect(name, |core| core.status().obstacle);
-        assert!(obstacle.as_ref().is_some_and(|it| it.contains(text)), "{obstacle:?}");
+        assert!(obstacle.as_ref().is_some_and(|obstacle| obstacle.contains(text)), "{obstacle:?}");
     }
 
     /// Inspects a running member.
@@ -300,9 +307,13 @@ impl MemberScenario {
     #[track_caller]
     fn settle_with_voters(&self, voters: &str) {
         self.settle().unwrap();
-        voters.split(' ').for_each(|name| self.put(name, 1));
+        for name in voters.split(' ') {
+            self.put(name, 1);
+        }
         self.settle().unwrap();
-        voters.split(' ').for_each(|name| assert_eq!(self.voters(name), voters, "at {name}"));
+        for name in voters.split(' ') {
+            assert_eq!(self.voters(name), voters, "at {name}");
+        }
     }
 }
 
@@ -316,7 +327,7 @@ fn without_autopilot(config: Config) -> Config {
 }
 
 fn leads(core: &Core) -> bool {
-    core.status().role == RaftRole::Leader
+    core.role() == RaftRole::Leader
 }
 
 fn is_joint(core: &Core) -> bool {
@@ -325,5 +336,5 @@ fn is_joint(core: &Core) -> bool {
 
 fn has_uncommitted_change(core: &Core) -> bool {
     let Some(log) = core.inspect().map(|view| view.log) else { return false };
-    log.entries.iter_from(log.commit.next().get()).any(|it| it.kind == EntryKind::ConfChange)
+    log.entries.iter_from(log.commit.next().get()).any(|entry| entry.kind == EntryKind::ConfChange)
 }

@@ -18,11 +18,14 @@ struct ShardActivity {
 }
 
 /// Removes a shard from the running ones when its work is dropped.
-struct RunningWork(Arc<Mutex<ShardActivity>>, usize);
+struct RunningWork {
+    activity: Arc<Mutex<ShardActivity>>,
+    index: usize,
+}
 
 impl Drop for RunningWork {
     fn drop(&mut self) {
-        self.0.lock().running.remove(&self.1);
+        self.activity.lock().running.remove(&self.index);
     }
 }
 
@@ -48,13 +51,15 @@ impl ShardScenario {
             if let Some(other) = activity.lock().running.insert(shard.index(), worker) {
                 cluster.fail(format!("{other} still works on the shard {}", shard.index()));
             }
-            let _running = RunningWork(Arc::clone(&activity), shard.index());
+            let _running = RunningWork { activity: Arc::clone(&activity), index: shard.index() };
             shard.stopping().await;
             cluster.clock().sleep(finish).await;
             shard.store().put("saved", "").await.map(drop)
         });
         let handle = run.handle();
-        self.scenario.cluster.spawn(async move { drop(run.ttl(TTL).grace(SECOND * 2).await) });
+        self.scenario.cluster.spawn(async move {
+            let _ = run.ttl(TTL).grace(SECOND * 2).await;
+        });
         handle
     }
 
@@ -81,29 +86,31 @@ impl ShardScenario {
 /// REC-66
 #[test]
 fn one_more_worker_moves_only_its_own_share_of_1024_shards() {
-    let it = ShardScenario::new(1024, |config| config);
+    let shards = ShardScenario::new(1024, |config| config);
     let stores: Vec<_> =
-        it.scenario.cluster.names().iter().map(|name| it.scenario.store(name)).collect();
+        shards.scenario.cluster.names().iter().map(|name| shards.scenario.store(name)).collect();
     for worker in 0..50 {
-        it.start(&stores[worker % 3], &format!("w{worker}"), Duration::ZERO);
+        shards.start(&stores[worker % 3], &format!("w{worker}"), Duration::ZERO);
     }
-    assert!(!it.after(SECOND * 5).contains('-'));
-    let before = it.activity.lock().running.clone();
-    let starts = it.activity.lock().starts;
-    let revision = it.revision();
-    it.after(TTL);
-    assert_eq!(it.revision(), revision, "idle workers write nothing");
+    assert!(!shards.after(SECOND * 5).contains('-'));
+    let before = shards.activity.lock().running.clone();
+    let starts = shards.activity.lock().starts;
+    let revision = shards.revision();
+    shards.after(TTL);
+    assert_eq!(shards.revision(), revision, "idle workers write nothing");
 
-    it.start(&it.client("new"), "new", Duration::ZERO);
-    assert!(!it.after(SECOND * 2).contains('-'));
+    shards.start(&shards.client("new"), "new", Duration::ZERO);
+    assert!(!shards.after(SECOND * 2).contains('-'));
     // The registration, and for each shard the write of its work, its release and its claim.
-    assert!(it.revision() - revision <= 1 + 3 * 20);
-    let activity = it.activity.lock();
+    assert!(shards.revision() - revision <= 1 + 3 * 20);
+    let activity = shards.activity.lock();
     let moved = activity.running.iter().filter(|(index, worker)| before[index] != **worker);
     assert_eq!(moved.map(|(_, worker)| worker.as_str()).collect::<Vec<_>>(), ["new"; 20]);
     assert_eq!(activity.starts - starts, 20, "the work of the other shards has not stopped");
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    activity.running.values().for_each(|worker| *counts.entry(worker).or_default() += 1);
+    for worker in activity.running.values() {
+        *counts.entry(worker).or_default() += 1;
+    }
     assert!(counts.len() == 51 && counts.values().all(|count| (20..=21).contains(count)));
 }
 
@@ -111,30 +118,33 @@ fn one_more_worker_moves_only_its_own_share_of_1024_shards() {
 /// requests of a client.
 #[test]
 fn a_client_owns_more_shards_than_it_can_have_requests() {
-    let it = ShardScenario::new(1024, |config| config.max_txn_ops(64).max_pending_requests(64));
-    let revision = it.revision();
-    let handle = it.start(&it.client("a"), "a", TTL * 100);
-    assert_eq!(it.after(SECOND * 2), "a".repeat(1024));
-    assert_eq!(it.revision() - revision, 2 + 1024 / 64);
-    it.start(&it.member(), "b", TTL * 100);
-    assert_eq!(it.after(SECOND * 4), ["a", "b"].map(|worker| worker.repeat(512)).concat());
+    let shards = ShardScenario::new(1024, |config| config.max_txn_ops(64).max_pending_requests(64));
+    let revision = shards.revision();
+    let handle = shards.start(&shards.client("a"), "a", TTL * 100);
+    assert_eq!(shards.after(SECOND * 2), "a".repeat(1024));
+    assert_eq!(shards.revision() - revision, 2 + 1024 / 64);
+    shards.start(&shards.member(), "b", TTL * 100);
+    assert_eq!(shards.after(SECOND * 4), ["a", "b"].map(|worker| worker.repeat(512)).concat());
     handle.stop();
-    assert_eq!(it.after(SECOND * 4), "b".repeat(1024));
-    assert_eq!((it.activity.lock().starts, handle.status().gains), (2048, 1));
+    assert_eq!(shards.after(SECOND * 4), "b".repeat(1024));
+    assert_eq!((shards.activity.lock().starts, handle.status().gains), (2048, 1));
 }
 
 /// REC-67
 #[test]
 fn the_new_owner_starts_when_the_old_one_has_finished_or_is_overdue() {
     for (finish, moves_at, is_saved) in [(SECOND, SECOND, true), (TTL * 100, SECOND * 2, false)] {
-        let it = ShardScenario::new(4, |config| config);
-        it.start(&it.member(), "a", finish);
-        assert_eq!(it.after(SECOND), "aaaa");
-        it.start(&it.member(), "b", finish);
-        assert_eq!(it.after(moves_at - SECOND / 10), "aaaa");
-        assert_eq!(it.after(SECOND / 2), "aabb");
-        assert_eq!(it.scenario.wait(it.member().get("saved")).unwrap().kv.is_some(), is_saved);
-        assert_eq!(it.activity.lock().starts, 6);
+        let shards = ShardScenario::new(4, |config| config);
+        shards.start(&shards.member(), "a", finish);
+        assert_eq!(shards.after(SECOND), "aaaa");
+        shards.start(&shards.member(), "b", finish);
+        assert_eq!(shards.after(moves_at - SECOND / 10), "aaaa");
+        assert_eq!(shards.after(SECOND / 2), "aabb");
+        assert_eq!(
+            shards.scenario.wait(shards.member().get("saved")).unwrap().kv.is_some(),
+            is_saved
+        );
+        assert_eq!(shards.activity.lock().starts, 6);
     }
 }
 
@@ -142,59 +152,59 @@ fn the_new_owner_starts_when_the_old_one_has_finished_or_is_overdue() {
 #[test]
 fn a_hand_over_survives_the_death_of_either_worker() {
     for (dead, owners) in [("a", "bbbb"), ("b", "aaaa")] {
-        let it = ShardScenario::new(4, |config| config);
-        it.start(&it.client("a"), "a", SECOND);
-        assert_eq!(it.after(SECOND), "aaaa");
-        it.start(&it.client("b"), "b", SECOND);
-        assert_eq!(it.after(SECOND / 2), "aaaa");
-        it.scenario.cluster.crash_client(dead).unwrap();
-        assert_eq!(it.after(TTL * 3), owners);
+        let shards = ShardScenario::new(4, |config| config);
+        shards.start(&shards.client("a"), "a", SECOND);
+        assert_eq!(shards.after(SECOND), "aaaa");
+        shards.start(&shards.client("b"), "b", SECOND);
+        assert_eq!(shards.after(SECOND / 2), "aaaa");
+        shards.scenario.cluster.crash_client(dead).unwrap();
+        assert_eq!(shards.after(TTL * 3), owners);
     }
 }
 
 /// REC-65: A worker that returns does not claim its old shards (apache/kafka#10985).
 #[test]
 fn a_returning_worker_is_a_new_worker() {
-    let it = ShardScenario::new(4, |config| config);
-    let [cut_off, _] = &it.scenario.others;
-    let handle = it.start(&it.scenario.store(cut_off), "a", Duration::ZERO);
-    it.after(SECOND);
-    it.start(&it.member(), "b", Duration::ZERO);
-    assert_eq!(it.after(SECOND), "aabb");
-    it.scenario.cluster.isolate(cut_off).unwrap();
-    assert_eq!(it.after(TTL * 3), "bbbb");
-    it.scenario.cluster.heal();
-    assert_eq!(it.after(TTL * 5), "bbaa");
+    let shards = ShardScenario::new(4, |config| config);
+    let [cut_off, _] = &shards.scenario.others;
+    let handle = shards.start(&shards.scenario.store(cut_off), "a", Duration::ZERO);
+    shards.after(SECOND);
+    shards.start(&shards.member(), "b", Duration::ZERO);
+    assert_eq!(shards.after(SECOND), "aabb");
+    shards.scenario.cluster.isolate(cut_off).unwrap();
+    assert_eq!(shards.after(TTL * 3), "bbbb");
+    shards.scenario.cluster.heal();
+    assert_eq!(shards.after(TTL * 5), "bbaa");
     assert_eq!(handle.status().gains, 2);
 }
 
 /// REC-66
 #[test]
 fn a_worker_that_restarts_moves_no_shard_of_the_others() {
-    let it = ShardScenario::new(6, |config| config);
+    let shards = ShardScenario::new(6, |config| config);
     for name in ["a", "b", "c"] {
-        it.start(&it.client(name), name, Duration::ZERO);
-        it.after(SECOND);
+        shards.start(&shards.client(name), name, Duration::ZERO);
+        shards.after(SECOND);
     }
-    let before = it.after(SECOND);
-    let starts = it.activity.lock().starts;
-    it.scenario.cluster.crash_client("b").unwrap();
-    it.start(&it.member(), "b", Duration::ZERO);
-    assert_eq!(it.after(TTL * 3), before);
-    assert_eq!(it.activity.lock().starts - starts, 2);
+    let before = shards.after(SECOND);
+    let starts = shards.activity.lock().starts;
+    shards.scenario.cluster.crash_client("b").unwrap();
+    shards.start(&shards.member(), "b", Duration::ZERO);
+    assert_eq!(shards.after(TTL * 3), before);
+    assert_eq!(shards.activity.lock().starts - starts, 2);
 }
 
 /// REC-65
 #[test]
 fn a_deleted_key_ends_only_the_work_that_depends_on_it() {
-    let it = ShardScenario::new(2, |config| config);
-    it.start(&it.client("a"), "a", TTL * 100);
-    assert_eq!(it.after(SECOND), "aa");
+    let shards = ShardScenario::new(2, |config| config);
+    shards.start(&shards.client("a"), "a", TTL * 100);
+    assert_eq!(shards.after(SECOND), "aa");
     for (keys, starts) in [("owners/1", 3), ("workers/", 5)] {
         let prefix = [&b"\xffquorate/shards/s/"[..], keys.as_bytes()].concat();
-        it.scenario.wait(it.member().delete(KeyRange::prefix(prefix))).unwrap();
-        assert_eq!(it.after(SECOND), "aa");
-        assert_eq!(it.activity.lock().starts, starts);
+        shards.scenario.wait(shards.member().delete(KeyRange::prefix(prefix))).unwrap();
+        assert_eq!(shards.after(SECOND), "aa");
+        assert_eq!(shards.activity.lock().starts, starts);
     }
 }
 

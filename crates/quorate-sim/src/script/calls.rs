@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{ClusterScript, ScriptArgs, ScriptResult, output};
+use super::{ClusterScript, OpenSession, ScriptArgs, ScriptResult, output};
 use quorate::internals::{
     Command, CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand,
     PendingDeletion, SessionInternals, TxnCommand, end_sessions,
@@ -145,6 +145,8 @@ impl ClusterScript {
     }
 
     /// Sets a key if its mod revision equals the argument `seen=`. Otherwise reads the key.
+    ///
+    /// A successful swap also sets the key `also=`, and reads the first key at the revision `rev=`.
     fn swap(&mut self, store: &Store, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let key: String = args.next()?;
         let value: String = args.next()?;
@@ -154,18 +156,19 @@ impl ClusterScript {
         let count = puts.len();
         let past = args.revision()?.map(|at| Op::get(key.clone()).at(at));
         let text = format!("swap {key}={}", output::short(value.as_bytes()));
+
         let call = store.txn().when(Compare::mod_revision(key.clone()).equals(seen));
         let call = call.then((puts, past)).or_else(Op::get(key)).timeout(LONG_TIMEOUT);
         self.spawn(text, async move {
             let response = call.await?;
             let revision = response.header.revision;
-            let kv =
+            let format_kv =
                 |got: &GetResponse| got.kv.as_ref().map_or("nothing".to_owned(), output::key_value);
             if !response.succeeded() {
-                let found = kv(response.get(0)?);
+                let found = format_kv(response.get(0)?);
                 return Ok(format!("comparison failed, found {found}, revision {revision}"));
             }
-            let past = response.get(count).map(|past| format!(", old value {}", kv(past)));
+            let past = response.get(count).map(|past| format!(", old value {}", format_kv(past)));
             Ok(format!("{count} put at revision {revision}{}", past.unwrap_or_default()))
         })
     }
@@ -254,7 +257,7 @@ impl ClusterScript {
                 self.spawn(format!("open {id}"), async move {
                     let session = call.await?;
                     let left = session.remaining().as_millis();
-                    sessions.lock().push((number, session));
+                    sessions.lock().push(OpenSession { number, session });
                     Ok(format!("valid for {left}ms"))
                 })?;
             }
@@ -265,8 +268,8 @@ impl ClusterScript {
     /// Ends a session: it is closed, dropped (so that its node revokes the lease), or orphaned.
     fn end_session(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let opened_by: u64 = args.next()?;
-        let closed = self.sessions.lock().extract_if(.., |it| it.0 == opened_by).next();
-        let (_, session) = closed.ok_or("no such session")?;
+        let closed = self.sessions.lock().extract_if(.., |open| open.number == opened_by).next();
+        let session = closed.ok_or("no such session")?.session;
         match name {
             "close" => {
                 let call = session.close();
@@ -287,14 +290,18 @@ impl ClusterScript {
         let (_, found) = backend.local().ok_or("no member")?.reader()?.get(key.as_bytes(), None)?;
         let range = KeyRange::key(key);
         let created = CompareTarget::CreateRevision(found.ok_or("no such key")?.create_revision());
-        let operator = CompareOperator::Equal;
-        let target = created;
-        let compares = vec![CompareCondition { range: range.clone(), operator, target }];
+        let compares = vec![CompareCondition {
+            range: range.clone(),
+            operator: CompareOperator::Equal,
+            target: created,
+        }];
         let success = vec![OpCommand::Delete(DeleteCommand { range, prev: false })];
         let command = Command::Txn(TxnCommand { compares, success, failure: Vec::new() });
+
         let sessions = self.sessions.lock();
-        let (_, session) = sessions.iter().find(|it| it.0 == opened_by).ok_or("no such session")?;
-        session
+        let open =
+            sessions.iter().find(|open| open.number == opened_by).ok_or("no such session")?;
+        open.session
             .managed_lease()
             .releases
             .delete_later(PendingDeletion { command, key_exists: true });

@@ -6,10 +6,10 @@ use super::{ClusterScript, ScriptArgs, ScriptResult, output};
 use crate::control::NEVER;
 use crate::disk::{MemoryDisk, Plan};
 use crate::network::HeldEnvelope;
-use crate::node::SimNode;
 use crate::rng::{Seed, SimRng};
-use crate::world::process::{InterruptedIo, PowerFailure};
-use crate::world::{SimEvent, World};
+use crate::world::World;
+use crate::world::events::ProcessEvent;
+use crate::world::stop::{InterruptedIo, PowerFailure};
 
 /// The values of the argument `kind=`, each with the prefix of the matching envelopes' text.
 const ENVELOPE_KINDS: [(&str, &str); 18] = [
@@ -56,7 +56,7 @@ impl EnvelopeFilter {
 
     fn matches(&self, world: &World, held: &HeldEnvelope) -> bool {
         let HeldEnvelope { from, to, envelope } = held;
-        let text = world.trace.envelope_text(*to, envelope);
+        let text = world.cx.trace.envelope_text(*to, envelope);
         let term = self.term.map(|term| format!("(term {term})"));
         self.from.is_none_or(|sender| sender == *from)
             && self.to.is_none_or(|receiver| receiver == *to)
@@ -66,7 +66,7 @@ impl EnvelopeFilter {
 
     /// Returns the positions of the held envelopes that match.
     fn positions(&self, world: &World) -> Vec<usize> {
-        let held = world.held.iter().enumerate();
+        let held = world.network.held.iter().enumerate();
         let matching = held.filter(|(_, envelope)| self.matches(world, envelope));
         matching.map(|(position, _)| position).take(self.count.unwrap_or(usize::MAX)).collect()
     }
@@ -100,7 +100,9 @@ impl ClusterScript {
                 let all = self.members(&[])?;
                 let ends = |end: Option<usize>| end.map_or(all.clone(), |end| vec![end]);
                 self.hold(&ends(filter.from), &ends(filter.to), name == "hold")?;
-                while name == "flow" && self.deliver(&filter, false)? > 0 {}
+                if name == "flow" {
+                    while self.deliver(&filter, false)? > 0 {}
+                }
             }
             "deliver" => {
                 if self.deliver(&filter, true)? == 0 {
@@ -114,9 +116,11 @@ impl ClusterScript {
             "duplicate" => {
                 let mut world = self.world()?.lock();
                 let positions = filter.positions(&world);
-                let copies: Vec<_> =
-                    positions.iter().filter_map(|at| world.held.get(*at).cloned()).collect();
-                world.held.extend(copies);
+                let copies: Vec<_> = positions
+                    .iter()
+                    .filter_map(|at| world.network.held.get(*at).cloned())
+                    .collect();
+                world.network.held.extend(copies);
                 drop(world);
                 self.print(format!("{} duplicated", positions.len()));
             }
@@ -135,7 +139,9 @@ impl ClusterScript {
     pub(super) fn hold(&self, from: &[usize], to: &[usize], held: bool) -> ScriptResult {
         let mut world = self.world()?.lock();
         for from in from {
-            to.iter().for_each(|to| world.network.hold(*from, *to, held));
+            for to in to {
+                world.network.hold(*from, *to, held);
+            }
         }
         Ok(())
     }
@@ -143,8 +149,12 @@ impl ClusterScript {
     fn take_held(&self, filter: &EnvelopeFilter) -> ScriptResult<Vec<HeldEnvelope>> {
         let mut world = self.world()?.lock();
         let positions = filter.positions(&world);
-        let removed = positions.iter().enumerate();
-        Ok(removed.map(|(count, position)| world.held.remove(position - count)).collect())
+        let mut taken = Vec::new();
+        for position in positions {
+            // Each removal moves the later envelopes one place forward.
+            taken.push(world.network.held.remove(position - taken.len()));
+        }
+        Ok(taken)
     }
 
     /// Delivers the held envelopes that match, and returns how many there were.
@@ -155,11 +165,11 @@ impl ClusterScript {
         let count = taken.len();
         for HeldEnvelope { from, to, envelope } in taken {
             let mut world = self.world()?.lock();
-            let text = world.trace.envelope_text(to, &envelope);
-            let sender = world.name(from);
-            let receiver = world.name(to);
-            let suffix =
-                if world.deliver_from_member(from, to, envelope) { "" } else { ": it is down" };
+            let text = world.cx.trace.envelope_text(to, &envelope);
+            let sender = world.machines.name(from);
+            let receiver = world.machines.name(to);
+            let is_up = world.deliveries().deliver_from_member(from, to, envelope);
+            let suffix = if is_up { "" } else { ": it is down" };
             drop(world);
             if prints {
                 self.print(format!("{receiver} ← {sender} {text}{suffix}"));
@@ -178,9 +188,10 @@ impl ClusterScript {
     ) -> ScriptResult {
         if name == "start" {
             let members = self.members(&args.rest())?;
-            let mut world = self.world()?.lock();
-            members.into_iter().for_each(|member| world.start_if_down(member));
-            drop(world);
+            for member in members {
+                let world = &mut *self.world()?.lock();
+                world.machines.start_if_down(&mut world.cx, member);
+            }
             return self.run_until_idle();
         }
         let member_name: String = args.next()?;
@@ -207,7 +218,7 @@ impl ClusterScript {
                 let rng = args.key("seed")?.map(|seed| SimRng::new(Seed::new(seed)));
                 let lost = rng.map_or(PowerFailure::LoseAll, PowerFailure::LoseRandom);
                 let power = if name == "power" { lost } else { PowerFailure::None };
-                self.world()?.lock().stop(member, interrupted, power);
+                self.world()?.lock().stopper().stop(member, interrupted, power);
             }
             "replace" => {
                 self.cluster()?.wipe(&member_name)?;
@@ -225,7 +236,7 @@ impl ClusterScript {
             "fail" => {
                 let at = args.key("at")?.ok_or("missing at=")?;
                 let mut world = self.world()?.lock();
-                let node = world.nodes.get_mut(member).ok_or("no such member")?;
+                let node = world.machines.get_mut(member).ok_or("no such member")?;
                 node.has_io_faults = true;
                 node.disk.plan(Plan::FailAt(at));
             }
@@ -237,19 +248,21 @@ impl ClusterScript {
     /// Completes the current batch of a stalled disk, and describes it.
     fn sync(&self, member: usize) -> ScriptResult<String> {
         let mut world = self.world()?.lock();
-        let running = world.nodes.get(member).and_then(SimNode::running);
+        let running = world.machines.running(member);
         let batch = running.and_then(|running| running.writing.as_deref());
-        let text = batch.map_or_else(|| "nothing".to_owned(), |it| output::log_writes(&world, it));
-        world.write(member);
+        let text =
+            batch.map_or_else(|| "nothing".to_owned(), |batch| output::log_writes(&world, batch));
+        world.complete_write(member);
         Ok(format!("syncs {text}"))
     }
 
     /// Completes the oldest snapshot job of a stalled disk, and describes it.
     fn run_job(&self, member: usize) -> ScriptResult<String> {
         let mut world = self.world()?.lock();
-        let running = world.nodes.get(member).and_then(SimNode::running);
-        let job =
-            running.filter(|running| running.is_job_running).and_then(|it| it.queues.jobs.front());
+        let running = world.machines.running(member);
+        let job = running
+            .filter(|running| running.is_job_running)
+            .and_then(|running| running.queues.jobs.front());
         let text = job.map(output::snapshot_job);
         if text.is_some() {
             world.run_snapshot_job(member);
@@ -259,10 +272,13 @@ impl ClusterScript {
 
     fn disk(&self, member: usize) -> ScriptResult<MemoryDisk> {
         let world = self.world()?.lock();
-        Ok(world.nodes.get(member).ok_or("no such member")?.disk.clone())
+        Ok(world.machines.get(member).ok_or("no such member")?.disk.clone())
     }
 
     /// Flips a bit in the newest file of this kind, and returns its path.
+    ///
+    /// `at` is the offset of the byte, and counts from the end of the data if it is negative. The
+    /// default is the middle of the data.
     fn flip_bit(&self, member: usize, kind: &str, at: Option<i64>) -> ScriptResult<String> {
         let disk = self.disk(member)?;
         let suffix = format!(".{kind}");
@@ -286,28 +302,27 @@ impl ClusterScript {
 impl World {
     /// Pauses a member's process until it is [resumed](Self::resume).
     pub(super) fn pause_until_resumed(&mut self, position: usize) {
-        if let Some(node) = self.nodes.get_mut(position) {
+        if let Some(node) = self.machines.get_mut(position) {
             node.paused_until = NEVER;
         }
     }
 
     /// Resumes the process and the disk of a member. The disk completes its pending operations.
     pub(super) fn resume(&mut self, position: usize) {
-        let Some(node) = self.nodes.get_mut(position) else { return };
+        let Some(node) = self.machines.get_mut(position) else { return };
         node.paused_until = 0;
         node.stalled_until = 0;
-        let generation = node.generation;
         let Some(running) = node.running() else { return };
-        let writing = running.writing.is_some();
-        let working = running.is_job_running;
-        for _ in 0..running.queues.value_reads.len() {
-            self.schedule(Duration::ZERO, SimEvent::ValuesRead { node: position, generation });
+
+        let mut completions = vec![ProcessEvent::ValuesRead; running.queues.value_reads.len()];
+        if running.writing.is_some() {
+            completions.push(ProcessEvent::WriteDone);
         }
-        if writing {
-            self.schedule(Duration::ZERO, SimEvent::WriteDone { node: position, generation });
+        if running.is_job_running {
+            completions.push(ProcessEvent::JobDone);
         }
-        if working {
-            self.schedule(Duration::ZERO, SimEvent::JobDone { node: position, generation });
+        for event in completions {
+            self.machines.schedule(&mut self.cx, position, Duration::ZERO, event);
         }
         self.schedule_iteration(position);
     }

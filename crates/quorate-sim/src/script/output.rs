@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use super::machines::VOTE_KINDS;
-use super::{ClusterScript, ScriptArgs, ScriptResult};
+use super::{ClusterScript, OpenSession, ScriptArgs, ScriptResult};
 use crate::cluster::builder::GENESIS_INDEX;
 use crate::network::HeldEnvelope;
 use crate::node::{HISTORY, ProcessState, SimNode};
@@ -15,7 +15,7 @@ use quorate::internals::{
 };
 use quorate::members::MemberState;
 use quorate::watch::{WatchBatch, WatchEnd};
-use quorate::{Event as Change, EventKind, KeyValue, NodeId, Revision};
+use quorate::{Event, EventKind, KeyValue, NodeId, Revision};
 
 /// The most recently printed state of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl PrintedState {
         };
         let status = core.status();
         let name = &node.name;
-        let leads = (status.role == RaftRole::Leader).then(|| status.term.get());
+        let leads = (core.role() == RaftRole::Leader).then(|| status.raft.term.get());
         match (self.leads, leads) {
             (_, Some(term)) if self.leads != leads => {
                 lines.push(format!("{name} leads term {term}"));
@@ -45,12 +45,14 @@ impl PrintedState {
             (Some(_), None) => lines.push(format!("{name} no longer leads")),
             _ => {}
         }
-        let snapshot = status.snapshot_index.get();
+
+        let snapshot = status.disk.snapshot_index.get();
         if self.snapshot.is_some_and(|before| before < snapshot) {
             lines.push(format!("{name} has the snapshot at {snapshot}"));
         }
+
         let batch = node.running().and_then(|running| running.writing.as_deref());
-        let batch = batch.filter(|_| node.stalled_until > world.now);
+        let batch = batch.filter(|_| node.stalled_until > world.cx.now);
         let writing = batch.and_then(|batch| batch.first()).map(|write| write.ticket);
         if let Some(batch) = batch.filter(|_| writing != self.writing) {
             lines.push(format!("{name} starts writing {}", log_writes(world, batch)));
@@ -72,7 +74,7 @@ fn is_notable(world: &World, event: &TraceEvent, is_electing: bool) -> bool {
         | TraceEvent::Synced { .. }
         | TraceEvent::Snapshot { .. } => false,
         TraceEvent::Held { to, envelope, .. } => {
-            let text = world.trace.envelope_text(*to, envelope);
+            let text = world.cx.trace.envelope_text(*to, envelope);
             let is_heartbeat = text.starts_with("heartbeat") && !text.contains("read round");
             let is_vote = VOTE_KINDS.iter().any(|kind| text.starts_with(kind));
             !(is_heartbeat || is_electing && is_vote)
@@ -82,16 +84,17 @@ fn is_notable(world: &World, event: &TraceEvent, is_electing: bool) -> bool {
 }
 
 impl ClusterScript {
+    /// Prints a line, in which the ids of members are replaced by their names.
     pub(super) fn print(&mut self, text: impl Into<String>) {
         let mut text = text.into();
         if let Ok(world) = self.world() {
             let world = world.lock();
-            for node in &world.nodes {
+            for node in world.machines.iter() {
                 text = text.replace(&node.member.to_string(), &node.name);
             }
             if self.prints_time {
-                let ms = world.now / 1_000_000;
-                let rest = world.now % 1_000_000;
+                let ms = world.cx.now / 1_000_000;
+                let rest = world.cx.now % 1_000_000;
                 let rest = if rest == 0 { String::new() } else { format!(".{rest:06}") };
                 text = format!("{ms}{rest}ms {text}");
             }
@@ -105,21 +108,23 @@ impl ClusterScript {
         let mut lines = Vec::new();
         let mut printed = std::mem::take(&mut self.printed);
         let world = self.world()?.lock();
-        for event in world.trace.after(self.processed_events) {
+        for event in world.cx.trace.after(self.processed_events) {
             if self.prints_all || is_notable(&world, event, self.is_electing) {
-                let text = world.trace.text(event);
+                let text = world.cx.trace.text(event);
                 lines.push(text.strip_suffix(" (held)").unwrap_or(&text).to_owned());
             }
         }
-        for (printed, node) in printed.iter_mut().zip(&world.nodes) {
+        for (printed, node) in printed.iter_mut().zip(world.machines.iter()) {
             printed.update(&world, node, &mut lines);
         }
-        let seen = world.trace.count();
+        let seen = world.cx.trace.count();
         drop(world);
         self.processed_events = seen;
         self.printed = printed;
         lines.append(&mut self.results.lock());
-        lines.into_iter().for_each(|line| self.print(line));
+        for line in lines {
+            self.print(line);
+        }
         Ok(())
     }
 
@@ -129,7 +134,7 @@ impl ClusterScript {
         let size_name = if name == "sizes" { args.key::<String>("of")? } else { None };
         for member in self.members(&args.rest())? {
             let world = self.world()?.lock();
-            let node = world.nodes.get(member).ok_or("no such member")?;
+            let node = world.machines.get(member).ok_or("no such member")?;
             let text = match node.core() {
                 Some(core) => match name {
                     "status" => format_status(&world, core),
@@ -160,14 +165,14 @@ impl ClusterScript {
             "held" => {
                 let world = self.world()?.lock();
                 let line = |HeldEnvelope { from, to, envelope }: &HeldEnvelope| {
-                    let text = world.trace.envelope_text(*to, envelope);
-                    format!("{} → {} {text}", world.name(*from), world.name(*to))
+                    let text = world.cx.trace.envelope_text(*to, envelope);
+                    format!("{} → {} {text}", world.machines.name(*from), world.machines.name(*to))
                 };
-                world.held.iter().map(line).collect()
+                world.network.held.iter().map(line).collect()
             }
             _ => {
                 let sessions = self.sessions.lock();
-                let line = |(number, session): &(u64, quorate::Session)| {
+                let line = |OpenSession { number, session }: &OpenSession| {
                     let lease = session.lease();
                     if session.is_lost() {
                         return format!("#{number} has lost lease {lease}");
@@ -178,7 +183,9 @@ impl ClusterScript {
                 sessions.iter().map(line).collect()
             }
         };
-        lines.into_iter().for_each(|line| self.print(line));
+        for line in lines {
+            self.print(line);
+        }
         if name == "sessions" { self.run_until_idle() } else { Ok(()) }
     }
 }
@@ -186,32 +193,33 @@ impl ClusterScript {
 // ---- members
 
 fn member_name(world: &World, id: NodeId) -> String {
-    let found = world.nodes.iter().find(|node| node.member == id);
+    let found = world.machines.iter().find(|node| node.member == id);
     found.map_or_else(|| "-".to_owned(), |node| node.name.clone())
 }
 
 fn format_status(world: &World, core: &Core) -> String {
     let status = core.status();
     let follows = |id| format!("follows {}", member_name(world, id));
-    let role = match status.role {
+    let role = match core.role() {
         RaftRole::Leader => "leads".to_owned(),
-        RaftRole::Follower => status.leader.map_or_else(|| "has no leader".to_owned(), follows),
+        RaftRole::Follower => {
+            status.raft.leader.map_or_else(|| "has no leader".to_owned(), follows)
+        }
         RaftRole::PreCandidate => "is a pre-candidate".to_owned(),
         RaftRole::Candidate => "is a candidate".to_owned(),
     };
-    let mut text = format!(" {role} in term {}: ", status.term);
-    let last = status.last_index;
-    let commit = status.commit;
-    let applied = status.applied;
-    let _ = write!(text, "log to {last}, commit {commit}, applied {applied}");
-    let _ = write!(text, ", revision {}", status.revision);
-    if let Some(compacted) = status.compacted {
+    let mut text = format!(" {role} in term {}: ", status.raft.term);
+    let raft = &status.raft;
+    let _ = write!(text, "log to {}, commit {}", raft.last_index, raft.commit);
+    let _ = write!(text, ", applied {}", raft.applied);
+    let _ = write!(text, ", revision {}", status.store.revision);
+    if let Some(compacted) = status.store.compacted {
         let _ = write!(text, " from {compacted}");
     }
     if status.state != MemberState::Active {
         let _ = write!(text, ", {}", status.state);
     }
-    if status.is_disk_full {
+    if status.disk.is_full {
         text.push_str(", disk full");
     }
     text
@@ -333,7 +341,7 @@ pub(super) fn watch_batch(batch: &Result<WatchBatch, WatchEnd>) -> String {
     format!("receives {}, up to {}{rest}", events.join(", "), batch.revision())
 }
 
-fn format_event(event: &Change) -> String {
+fn format_event(event: &Event) -> String {
     let text = match event.kind() {
         EventKind::Put => key_value(event.kv()),
         EventKind::Delete => format!("{} deleted@{}", short(event.key()), event.revision()),
@@ -361,9 +369,12 @@ pub(super) fn log_writes(world: &World, batch: &[LogWrite]) -> String {
     if parts.is_empty() { "nothing".to_owned() } else { parts.join(", ") }
 }
 
+/// Describes a job of the snapshot worker.
 pub(super) fn snapshot_job(job: &Output) -> String {
     match job {
-        Output::TakeSnapshot(image) => format!("write the snapshot at {}", image.metadata().index),
+        Output::TakeSnapshot(snapshot) => {
+            format!("write the snapshot at {}", snapshot.metadata().index)
+        }
         Output::ReadChunk { offset, len, .. } => format!("read {len} bytes at {offset}"),
         Output::Stage(file) => {
             format!("prepare to receive the snapshot at {}", file.metadata.index)

@@ -112,7 +112,7 @@ impl ClusterScript {
             _ => {
                 let next = watch_checks.on_dropped(id).unwrap_or_default();
                 let mut shared = shared.lock();
-                drop(shared.watcher.take());
+                shared.watcher = None;
                 shared.wake();
                 drop(shared);
                 self.print(format!("watcher {number} is dropped, next revision {next}"));
@@ -125,15 +125,15 @@ impl ClusterScript {
         let member: String = args.next()?;
         let key: String = args.next()?;
         let progress = args.key("progress")?.map(Duration::from_millis);
-        let mut is = |name: &str, value: &str| -> ScriptResult<bool> {
+        let mut has_argument = |name: &str, value: &str| -> ScriptResult<bool> {
             Ok(args.key::<String>(name)?.is_some_and(|given| given == value))
         };
         let options = WatcherSpec {
             scope: Bytes::new(),
-            no_puts: is("puts", "no")?,
-            no_deletes: is("deletes", "no")?,
-            wants_prev_values: is("prev", "yes")?,
-            requires_leader: is("leader", "yes")?,
+            no_puts: has_argument("puts", "no")?,
+            no_deletes: has_argument("deletes", "no")?,
+            wants_prev_values: has_argument("prev", "yes")?,
+            requires_leader: has_argument("leader", "yes")?,
             reports_progress: progress.is_some(),
             range: match args.key::<String>("to")? {
                 Some(to) => (key..to).into(),
@@ -143,6 +143,7 @@ impl ClusterScript {
             fragment_bytes: args.key("fragment")?,
         };
         let is_followed = args.key::<String>("by")?.is_none();
+
         let watch = workload::watch(&self.store(&member)?, &options);
         let watch = match progress {
             Some(interval) => watch.progress_every(interval),
@@ -155,6 +156,7 @@ impl ClusterScript {
                 return Ok(());
             }
         };
+
         let node = self.cluster()?.machine_id(&member)?;
         let created = watcher.created_revision();
         let watch_checks = self.watchers.watch_checks.as_ref().ok_or("no cluster yet")?;

@@ -32,7 +32,7 @@ use crate::rng::SimRng;
 use quorate::internals::{Core, Instant, LeaseFilter, RaftRole};
 use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Term};
 
-/// The kinds whose keys are all entries of wait queues.
+/// The kinds of primitives whose reserved keys are all entries of wait queues.
 const WAIT_QUEUE_KINDS: [&str; 4] = ["lock", "election", "rw-lock", "semaphore"];
 
 /// The checks that all clients with leases share. Cheap to clone.
@@ -54,8 +54,14 @@ pub(crate) struct HolderRecords {
     pub(crate) schedules: ScheduleCalls,
     rounds: BarrierRounds,
     guards: Vec<GuardRecord>,
-    /// The numbers of leases and locks that clients have held so far.
-    counts: (u64, u64),
+    counts: HolderCounts,
+}
+
+/// The numbers of leases and locks that clients have held so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HolderCounts {
+    pub(crate) leases: u64,
+    pub(crate) locks: u64,
 }
 
 /// A guard that a client holds or has held.
@@ -89,12 +95,15 @@ impl HolderChecks {
         let leases = Arc::<Mutex<Leases>>::default();
         leases.lock().set_unreliable_clocks(unreliable_clocks);
         let mut world = cluster.shared.world.lock();
-        world.add_checker(Box::new(LeaseChecker(Arc::clone(&leases))));
-        world.replay_opened();
+        world.checkers.add(Box::new(LeaseChecker(Arc::clone(&leases))));
+        world.checks().replay_opened();
         drop(world);
-        let cluster = cluster.clone();
-        let replay = Arc::clone(replay);
-        Self { cluster, replay, leases, records: Arc::default() }
+        Self {
+            cluster: cluster.clone(),
+            replay: Arc::clone(replay),
+            leases,
+            records: Arc::default(),
+        }
     }
 
     /// Calls `check` with the records and the replayed log, and fails the run on an error.
@@ -115,7 +124,7 @@ impl HolderChecks {
     }
 
     /// Returns the numbers of leases and locks that clients have held so far.
-    pub(crate) fn counts(&self) -> (u64, u64) {
+    pub(crate) fn counts(&self) -> HolderCounts {
         self.record(|records| records.counts)
     }
 
@@ -132,7 +141,7 @@ impl HolderChecks {
         ttl: Duration,
         until: Reliance,
     ) {
-        self.record(|records| records.counts.0 += 1);
+        self.record(|records| records.counts.leases += 1);
         let applied = self.cluster.applied(process);
         let (applied, term) = applied.unwrap_or_else(|| self.replay.lock().applied());
         let mut leases = self.leases.lock();
@@ -140,11 +149,14 @@ impl HolderChecks {
         leases.claim(process.node, lease, until);
     }
 
-    /// Records that a lease ends on a crash. Late evidence must not end it, but false evidence may.
+    /// Records that a lease may end early when its process crashes.
+    ///
+    /// A late report of an earlier crash must not end the lease. If the simulation has reported a
+    /// crash falsely, or the process is a client, the lease may end at any time.
     pub(crate) fn record_tied(&self, process: ProcessId, lease: LeaseId) {
         let world = self.cluster.shared.world.lock();
-        let is_member = world.nodes.iter().any(|node| node.id == process.node);
-        let is_exact = is_member && !world.had_false_crashes;
+        let is_member = world.machines.iter().any(|node| node.id == process.node);
+        let is_exact = is_member && !world.faults.had_false_crashes;
         drop(world);
         self.leases.lock().tie(lease, process.node);
         if !is_exact || !self.cluster.is_running(process) {
@@ -165,7 +177,7 @@ impl HolderChecks {
     ) {
         let may_end_early = self.leases.lock().may_end_early(holder.lease);
         self.check(|records, model| {
-            records.counts.1 += 1;
+            records.counts.locks += 1;
             records.wait_queues.check_acquired(model, name, mode, key, guard.token(), may_end_early)
         });
         self.add_guard(name, mode, holder, guard);
@@ -289,7 +301,7 @@ impl HolderChecks {
     // ---- other observations
 
     /// Checks that a barrier's key was absent at some revision at or after `since`.
-    pub(crate) fn was_absent(&self, name: &[u8], since: Revision) {
+    pub(crate) fn check_was_absent(&self, name: &[u8], since: Revision) {
         self.check(|_, model| {
             let newest = model.revision();
             if barrier::was_absent(model, name, since..=newest) {
@@ -333,8 +345,9 @@ impl HolderChecks {
             records.observers.values().try_for_each(|seen| seen.check(model))
         });
         let expired_in_later_term = self.leases.lock().expired_in_later_term();
-        (0..expired_in_later_term)
-            .for_each(|_| self.cluster.record_rare_path(RarePath::LeaseOutlivesLeader));
+        for _ in 0..expired_in_later_term {
+            self.cluster.record_rare_path(RarePath::LeaseOutlivesLeader);
+        }
         self.cluster.failure().map_or(Ok(()), Err)
     }
 }
@@ -344,18 +357,18 @@ impl Cluster {
     /// Returns the current process of a member, or `None` if the member is not running.
     pub(crate) fn process_of(&self, name: &str) -> Option<ProcessId> {
         let world = self.shared.world.lock();
-        let position = world.nodes.iter().position(|node| node.name == name)?;
-        let node = world.nodes.get(position).filter(|node| node.running().is_some())?;
+        let position = world.machines.iter().position(|node| node.name == name)?;
+        let node = world.machines.get(position).filter(|node| node.running().is_some())?;
         Some(ProcessId { node: node.id, position, generation: node.generation })
     }
 
     pub(crate) fn client_process(&self, position: usize) -> ProcessId {
         let node =
-            self.shared.world.lock().client(position).expect("a client has this position").id;
+            self.shared.world.lock().clients.get(position).expect("a client has this position").id;
         ProcessId { node, position, generation: 0 }
     }
 
-    /// Returns the time of the own clock of a process.
+    /// Returns the time on the clock of a process.
     pub(crate) fn local_time(&self, process: ProcessId) -> Instant {
         self.shared.world.lock().local_now(process.position)
     }
@@ -363,25 +376,25 @@ impl Cluster {
     /// Returns whether this process is still running.
     pub(crate) fn is_running(&self, process: ProcessId) -> bool {
         let world = self.shared.world.lock();
-        world.is_current_generation(process.position, process.generation)
-            || world.client(process.position).is_some_and(|client| client.is_running)
+        world.machines.is_current_generation(process.position, process.generation)
+            || world.clients.get(process.position).is_some_and(|client| client.is_running)
     }
 
     /// Returns whether the member's process is paused, or was paused during the last `duration`.
     pub(crate) fn was_paused(&self, process: ProcessId, duration: Duration) -> bool {
         let world = self.shared.world.lock();
         Instant::from_nanos(world.paused_until(process.position)).after(duration)
-            >= Instant::from_nanos(world.now())
+            >= Instant::from_nanos(world.cx.now)
     }
 
     pub(crate) fn pause_process(&self, process: ProcessId, duration: Duration) {
-        self.shared.world.lock().pause(process.position, duration);
+        self.shared.world.lock().injector().pause(process.position, duration);
     }
 
     /// Returns the last entry that a member has applied, or `None` for a client.
     fn applied(&self, process: ProcessId) -> Option<(Index, Term)> {
         let world = self.shared.world.lock();
-        let core = world.nodes.get(process.position)?.core();
+        let core = world.machines.get(process.position)?.core();
         Some(core.map(|core| core.machine().applied()).unwrap_or_default())
     }
 
@@ -391,10 +404,10 @@ impl Cluster {
     /// the cluster runs.
     pub(crate) fn randomize_clock_offsets(&self, rng: &mut SimRng) {
         let mut world = self.shared.world.lock();
-        let now = world.now();
-        for position in 0..world.nodes.len() {
+        let now = world.cx.now;
+        for position in 0..world.machines.len() {
             let ahead = rng.duration(Duration::ZERO, Duration::from_secs(1_000));
-            if let Some(node) = world.nodes.get_mut(position) {
+            if let Some(node) = world.machines.get_mut(position) {
                 node.clock.jump(now, ahead);
             }
             world.schedule_iteration(position);
@@ -404,8 +417,8 @@ impl Cluster {
     /// Returns each lease with its remaining TTL, according to the leader.
     pub(crate) fn remaining_ttls(&self) -> Vec<(LeaseId, Duration)> {
         let world = self.shared.world.lock();
-        let mut replicas = world.nodes.iter().filter_map(SimNode::core);
-        let leads = |core: &&Core| core.status().role == RaftRole::Leader;
+        let mut replicas = world.machines.iter().filter_map(SimNode::core);
+        let leads = |core: &&Core| core.role() == RaftRole::Leader;
         let Some(leader) = replicas.find(leads) else { return Vec::new() };
         let left =
             |lease| Some((lease, leader.lease_info(lease, &LeaseFilter::default())?.remaining_ttl));
@@ -415,7 +428,7 @@ impl Cluster {
     /// Returns the number of snapshots that a member has installed since it was opened.
     pub(crate) fn installed_snapshots(&self, name: &str) -> u64 {
         let world = self.shared.world.lock();
-        let node = world.nodes.iter().find(|node| node.name == name);
+        let node = world.machines.iter().find(|node| node.name == name);
         node.and_then(SimNode::core)
             .map_or(0, |core| core.inspector().counters().installed_snapshots)
     }
@@ -423,9 +436,9 @@ impl Cluster {
     /// Returns the name of a running member that still has this lease.
     pub(crate) fn member_with_lease(&self, lease: LeaseId) -> Option<String> {
         let world = self.shared.world.lock();
-        let has = |node: &&SimNode| {
-            node.core().is_some_and(|it| it.machine().leases().get(lease).is_some())
+        let has_lease = |node: &&SimNode| {
+            node.core().is_some_and(|core| core.machine().leases().get(lease).is_some())
         };
-        world.nodes.iter().find(has).map(|node| node.name.clone())
+        world.machines.iter().find(has_lease).map(|node| node.name.clone())
     }
 }

@@ -76,10 +76,11 @@ impl Operator {
     async fn run(mut self) {
         let clock = self.cluster.clock();
         let duration = self.plan.duration;
-        while self.world().is_founding {
+        while self.world().faults.is_founding {
             clock.sleep(self.plan.election / 4).await;
         }
         self.take_over();
+
         let pause = self.rng.duration(Duration::ZERO, duration / 5);
         while clock.now() < duration {
             if self.plan.has_autopilot {
@@ -92,6 +93,7 @@ impl Operator {
             }
             clock.sleep(self.rng.duration(Duration::ZERO, pause)).await;
         }
+
         self.repair().await;
         if self.plan.has_autopilot {
             self.deploy_without_faults().await;
@@ -107,21 +109,26 @@ impl Operator {
         let has_stranger = self.rng.chance(300_000);
         let stranger = has_stranger.then(|| Stranger::new(self.rng.fork(), ATTACK_RATE));
         let mut world = self.world();
-        world.stranger = stranger.filter(|_| world.faults_enabled);
-        for node in &mut world.nodes {
+        world.stranger = stranger.filter(|_| world.faults.is_enabled);
+
+        for node in world.machines.iter_mut() {
             node.set_config(node.config.clone().seeds([SEED_NAME]));
         }
-        let configure = std::mem::replace(&mut world.configure, Box::new(|config| config));
-        world.configure = Box::new(move |config: Config| configure(config).seeds([SEED_NAME]));
+        let configure = std::mem::replace(&mut world.machines.configure, Box::new(|config| config));
+        world.machines.configure =
+            Box::new(move |config: Config| configure(config).seeds([SEED_NAME]));
     }
 
+    /// Makes one random change, in a cluster without the autopilot.
     async fn step(&mut self) -> Option<()> {
         let list = self.list().await?;
         if self.rng.chance(150_000) {
             self.request_concurrent_change(&list);
         }
-        let leader = list.leader.and_then(|id| list.get(id)).filter(|_| self.rng.chance(250_000));
-        let member = leader.or(self.rng.pick(&list.members))?;
+        let leader = list.leader.and_then(|id| list.get(id));
+        let targets_leader = leader.is_some() && self.rng.chance(250_000);
+        let drawn = self.rng.pick(&list.members);
+        let member = if targets_leader { leader? } else { drawn? };
         match self.rng.below(16) {
             0..=2 if list.members.len() < MAX_MEMBERS => self.invite(&list).await,
             0..=4 => self.remove(member, list.leader).await,
@@ -154,7 +161,10 @@ impl Operator {
         };
         self.set_activity(&format!("lets {} request a change of {}", through.name, member.name));
         let call = call.timeout(self.rng.duration(self.plan.election / 10, self.plan.election * 4));
-        self.cluster.spawn(async move { drop(call.await) });
+        self.cluster.spawn(async move {
+            // The change may succeed or fail. `repair` finishes it if necessary.
+            let _ = call.await;
+        });
         Some(())
     }
 
@@ -177,12 +187,15 @@ impl Operator {
         self.set_activity(&format!("replaces {old} by {name}"));
         let id =
             self.call_with_retries(None, |members| members.replace(old, name, address)).await?;
+
         // Do not start a node if one is already searching for its cluster from this address. That
         // node accepts the invitation by itself.
-        let may_use = |it: &SimNode| {
-            it.name == name && it.can_run() && (it.member == id || repair::claims(it, address))
+        let may_use = |node: &SimNode| {
+            node.name == name
+                && node.can_run()
+                && (node.member == id || repair::claims(node, address))
         };
-        let is_there = self.world().nodes.iter().any(may_use);
+        let is_there = self.world().machines.iter().any(may_use);
         if is_there { None } else { self.start_invited(name, address) }
     }
 
@@ -198,19 +211,24 @@ impl Operator {
 
     async fn remove(&mut self, member: &MemberInfo, leader: Option<NodeId>) -> Option<()> {
         self.set_activity(&format!("removes {}", member.name));
-        let through = Some(member.name.as_str()).filter(|_| self.rng.chance(300_000));
+        let through = self.rng.chance(300_000).then_some(member.name.as_str());
         self.call_with_retries(through, |members| members.remove(member.id)).await?;
         if leader == Some(member.id) {
             self.cluster.record_rare_path(RarePath::LeaderRemoved);
         }
-        through.map(|_| self.cluster.record_rare_path(RarePath::RemovedItself))
+        if through.is_some() {
+            self.cluster.record_rare_path(RarePath::RemovedItself);
+        }
+        Some(())
     }
 
     async fn demote(&mut self, member: &MemberInfo) -> Option<()> {
         self.set_activity(&format!("demotes {}", member.name));
         self.call_with_retries(None, |members| members.demote(member.id)).await?;
-        (member.role == MemberRole::Voter)
-            .then(|| self.cluster.record_rare_path(RarePath::MemberDemoted))
+        if member.role == MemberRole::Voter {
+            self.cluster.record_rare_path(RarePath::MemberDemoted);
+        }
+        Some(())
     }
 
     async fn promote(&mut self, list: &MemberList) -> Option<()> {
@@ -235,12 +253,14 @@ impl Operator {
 
     async fn restart_if_allowed(&mut self, member: &MemberInfo) -> Option<()> {
         self.set_activity(&format!("asks whether {} may stop", member.name));
-        self.call_with_retries(None, |members| members.may_stop(member.id)).await?.then_some(())?;
-        self.restart(&member.name)
+        let may_stop = self.call_with_retries(None, |members| members.may_stop(member.id)).await?;
+        if may_stop { self.restart(&member.name) } else { None }
     }
 
     fn restart(&self, name: &str) -> Option<()> {
-        self.cluster.is_up(name).ok()?.then_some(())?;
+        if !self.cluster.is_up(name).ok()? {
+            return None;
+        }
         self.cluster.crash(name).and_then(|()| self.cluster.start(name)).ok()
     }
 
@@ -254,7 +274,7 @@ impl Operator {
         self.cluster.move_to(&member.name, &address).ok()?;
         self.cluster.start(&member.name).ok()?;
         while self.list().await?.get(member.id)?.address != address {
-            self.world().machine_of(member.id)?;
+            self.world().machines.machine_of(member.id)?;
             self.pause().await?;
         }
         self.cluster.record_rare_path(RarePath::MemberMoved);
@@ -264,8 +284,9 @@ impl Operator {
     /// Starts a removed member again, with its old data.
     fn start_removed(&self) -> Option<()> {
         let world = self.world();
-        let is_removed = |node: &&SimNode| node.is_retired() && !world.lost.contains(&node.member);
-        let name = world.nodes.iter().find(is_removed)?.name.clone();
+        let is_removed =
+            |node: &&SimNode| node.is_retired() && !world.machines.lost.contains(&node.member);
+        let name = world.machines.iter().find(is_removed)?.name.clone();
         drop(world);
         self.set_activity(&format!("starts the removed member {name}"));
         self.cluster.start(&name).ok()
@@ -274,13 +295,18 @@ impl Operator {
     /// Returns the name and the address of a machine that is not in use.
     fn unused_machine(&self, list: &MemberList) -> Option<(String, String)> {
         let world = self.world();
-        let is_used = |name: &str| world.nodes.iter().any(|it| it.name == name && it.can_run());
+        let is_used =
+            |name: &str| world.machines.iter().any(|node| node.name == name && node.can_run());
         let name =
             MACHINE_NAMES.into_iter().find(|name| list.named(name).is_none() && !is_used(name))?;
         // The default address is the machine's name, but after an address swap another machine may
         // have that address.
         let mut address = name.to_owned();
-        while world.nodes.iter().any(|it| it.name != name && it.addresses.contains(&address)) {
+        while world
+            .machines
+            .iter()
+            .any(|node| node.name != name && node.addresses.contains(&address))
+        {
             address.push('+');
         }
         Some((name.to_owned(), address))
@@ -330,16 +356,16 @@ impl Operator {
 
     /// Waits a moment. Returns `None` if the faults have ended and the cluster has no quorum.
     async fn pause(&mut self) -> Option<()> {
-        self.cluster
-            .clock()
-            .sleep(self.rng.duration(self.plan.election / 20, self.plan.election / 4))
-            .await;
+        let duration = self.rng.duration(self.plan.election / 20, self.plan.election / 4);
+        self.cluster.clock().sleep(duration).await;
         let world = self.world();
-        (world.faults_enabled || world.is_any_down() || world.has_quorum()).then_some(())
+        (world.faults.is_enabled || world.machines.is_any_down() || world.machines.has_quorum())
+            .then_some(())
     }
 
     fn set_activity(&self, activity: &str) {
-        if self.activity.lock().replace(activity.to_owned()).as_deref() != Some(activity) {
+        let previous = self.activity.lock().replace(activity.to_owned());
+        if previous.as_deref() != Some(activity) {
             self.cluster.note(format!("the operator {activity}"));
         }
     }

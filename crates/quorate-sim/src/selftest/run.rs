@@ -83,7 +83,7 @@ pub struct Run {
     calls: u64,
     /// Whether the clients hold leases.
     holders: bool,
-    /// Whether most calls are made in processes that are no members.
+    /// Whether most calls are made in processes that are not members.
     clients: bool,
     /// Whether most values are on disk, whatever the seed is.
     values_on_disk: bool,
@@ -249,8 +249,9 @@ impl Run {
             return format!("the same program, with Seed::new({seed})");
         }
         let calls = if self.calls == DEFAULT_CALLS { None } else { Some(self.calls) };
-        let option =
-            |name, value: Option<u64>| value.map_or(String::new(), |it| format!(" {name} {it}"));
+        let option = |name, value: Option<u64>| {
+            value.map_or(String::new(), |value| format!(" {name} {value}"))
+        };
         let calls = option("--calls", calls);
         let ticks = option("--ticks", self.ticks);
         let holders = if self.holders { " --holders" } else { "" };
@@ -297,9 +298,12 @@ impl Run {
         let (faults, unreliable_clocks) = self.draw_faults(values.is_some());
         let founding = Founding::draw(self.seed, &settings, self.changes_members());
         let cluster = founding
-            .builder(self.seed, move |it| {
-                let config = member_settings.apply(it).max_pinned_revisions(max_pinned);
-                values.into_iter().fold(config, |config, values| values.apply(config))
+            .builder(self.seed, move |config| {
+                let config = member_settings.apply(config).max_pinned_revisions(max_pinned);
+                match values {
+                    Some(values) => values.apply(config),
+                    None => config,
+                }
             })
             .faults(faults)
             .replay(self.command())
@@ -307,10 +311,12 @@ impl Run {
             .max_origins(clients::draw_max_origins(self.seed))
             .build()
             .map_err(|error| Failure::before(self.seed, &error))?;
+
         if self.trace {
-            cluster.shared.world.lock().trace.keep_all();
+            cluster.shared.world.lock().cx.trace.keep_all();
         }
         cluster.shared.world.lock().set_watch_limits(watchers.watch_limits);
+
         let watch_checks = WatchChecks::new(&cluster, max_pinned);
         let history = Arc::clone(history);
         let replay = Arc::clone(&watch_checks.replay);
@@ -319,6 +325,7 @@ impl Run {
         if self.clients {
             clients::start(&endpoints, duration);
         }
+
         let workload = KvWorkload::draw(&mut rng, self.calls, duration, values.is_some());
         let holder_checks = self
             .holders
@@ -336,28 +343,46 @@ impl Run {
         };
         let watch_tasks = watchers.start(&endpoints, workload.keys, &watch_checks);
         let shards = ShardWorkload::start(&endpoints, holder_checks.as_ref(), duration);
-        let endless_tasks = observers + watch_tasks + shards.as_ref().map_or(0, |it| it.workers);
-        values.inspect(|values| values.start(&cluster, duration));
+        let endless_tasks =
+            observers + watch_tasks + shards.as_ref().map_or(0, |shards| shards.workers);
+
+        if let Some(values) = values {
+            values.start(&cluster, duration);
+        }
         founding.start(&cluster, duration)?;
         self.run_faults(&cluster, &settings, duration)?;
+
         let recovery_ticks = check_recovery(&endpoints, &settings, &recorder, endless_tasks)?;
-        shards.map_or(Ok(()), |shards| shards.finish())?;
-        self.upgrades.then(|| upgrades::check_rise(&cluster, &settings)).transpose()?;
+        if let Some(shards) = shards {
+            shards.finish()?;
+        }
+        if self.upgrades {
+            upgrades::check_rise(&cluster, &settings)?;
+        }
         if let Some(holder_checks) = &holder_checks {
             holders::check_after_faults(&endpoints, &settings, holder_checks)?;
         }
         check_watchers_catch_up(&cluster, &settings, &watch_checks)?;
         cluster.settle()?;
-        values.map_or(Ok(()), |values| values.check_end(&cluster))?;
+        if let Some(values) = values {
+            values.check_end(&cluster)?;
+        }
         match &holder_checks {
             Some(holder_checks) => holder_checks.check_end()?,
             None => recorder.check_end()?,
         }
         clients::record_paths(&endpoints);
+
         let report = self.report(&cluster, &settings, &recorder.history.lock(), recovery_ticks);
-        let (watchers, watch_events) = watch_checks.counts();
-        let (leases, locks) = holder_checks.map_or((0, 0), |holder_checks| holder_checks.counts());
-        Ok(Report { watchers, watch_events, leases, locks, ..report })
+        let watched = watch_checks.counts();
+        let held = holder_checks.map(|checks| checks.counts()).unwrap_or_default();
+        Ok(Report {
+            watchers: watched.watchers,
+            watch_events: watched.events,
+            leases: held.leases,
+            locks: held.locks,
+            ..report
+        })
     }
 
     fn draw_duration(&self, rng: &mut SimRng, settings: &RunSettings) -> Duration {
@@ -425,15 +450,17 @@ impl Run {
         recovery_ticks: u64,
     ) -> Report {
         let calls = history.calls().iter();
-        let has_succeeded =
-            |call: &&RecordedCall| call.response().is_some_and(|it| it.revision().is_some());
+        let has_succeeded = |call: &&RecordedCall| {
+            call.response().is_some_and(|response| response.revision().is_some())
+        };
         let succeeded = calls.clone().filter(has_succeeded).count() as u64;
         let unknown = calls.filter(|call| call.is_unknown_write()).count() as u64;
+
         let mut world = cluster.shared.world.lock();
-        world.coverage.count_history(history);
-        let counts = world.coverage.counts.clone();
-        let events = world.trace.count();
-        let trace = world.trace.take_lines();
+        world.cx.coverage.count_history(history);
+        let counts = world.cx.coverage.counts.clone();
+        let events = world.cx.trace.count();
+        let trace = world.cx.trace.take_lines();
         drop(world);
         let duration = cluster.clock().now();
         Report {
@@ -470,13 +497,17 @@ fn check_recovery(
 ) -> Result<u64, Failure> {
     let cluster = &endpoints.cluster;
     cluster.end_faults();
-    cluster.run_until(Duration::from_secs(60), |it| it.shared.world.lock().is_unblocked())?;
+    cluster
+        .run_until(Duration::from_secs(60), |cluster| cluster.shared.world.lock().is_unblocked())?;
     // Writes fail until all reports of a full disk have expired, both at the leader and at the
     // followers. A delayed envelope may still carry such a report.
-    cluster.run_until(Duration::from_secs(60), |it| !it.shared.world.lock().has_full_disk())?;
-    let delayed_until = Duration::from_nanos(cluster.shared.world.lock().delayed_until);
+    cluster.run_until(Duration::from_secs(60), |cluster| {
+        !cluster.shared.world.lock().machines.has_full_disk()
+    })?;
+    let delayed_until = Duration::from_nanos(cluster.shared.world.lock().faults.delayed_until);
     cluster.run_for(delayed_until.saturating_sub(cluster.clock().now()))?;
     cluster.run_for(settings.election * 3)?;
+
     let begun = cluster.clock().now();
     let bound = settings.election * RECOVERY_ELECTIONS;
     let has_opened = |cluster: &Cluster, name: &String| {
@@ -484,18 +515,21 @@ fn check_recovery(
         let refuses = cluster.refuses(name);
         up.unwrap_or_default() || refuses.unwrap_or_default()
     };
-    cluster.run_until(bound, |it| it.names().iter().all(|name| has_opened(it, name)))?;
+    cluster.run_until(bound, |_| cluster.names().iter().all(|name| has_opened(cluster, name)))?;
+
     let refuses = |name: &String| cluster.refuses(name).unwrap_or_default();
     if !cluster.has_quorum() {
         // The disks of too many members are damaged, so they cannot heal.
-        if !cluster.shared.world.lock().nodes.iter().any(|node| node.is_damaged) {
+        if !cluster.shared.world.lock().machines.iter().any(|node| node.is_damaged) {
             cluster.fail("the voters have no quorum, although no disk is damaged");
         }
         // A client that no member serves cannot finish its work.
         endpoints.stop_clients();
-        return cluster.run_for(bound).map(|()| 0);
+        cluster.run_for(bound)?;
+        return Ok(0);
     }
-    if !cluster.run_until(bound, |it| find_joining(it).is_none())? {
+
+    if !cluster.run_until(bound, |cluster| find_joining(cluster).is_none())? {
         let name = find_joining(cluster).unwrap_or_default();
         cluster.fail(format!("invariant 17: {name} has no role {bound:?} after the last fault"));
     }
@@ -508,8 +542,9 @@ fn check_recovery(
     }
     let took = cluster.clock().now().saturating_sub(begun);
     clients::check_recovery(endpoints, settings, recorder)?;
-    let all = |cluster: &Cluster| cluster.tasks() == endless_tasks;
-    if !cluster.run_until(Duration::from_secs(3_600), all)? {
+
+    let have_clients_finished = |cluster: &Cluster| cluster.tasks() == endless_tasks;
+    if !cluster.run_until(Duration::from_secs(3_600), have_clients_finished)? {
         cluster.fail("a client got no result within an hour");
     }
     cluster.failure().map_or_else(|| Ok(count_ticks(took, settings.heartbeat / 2)), Err)
@@ -517,8 +552,8 @@ fn check_recovery(
 
 /// Returns the name of a running node that has not joined or not reached its final role yet.
 fn find_joining(cluster: &Cluster) -> Option<String> {
-    let is_joining = |node: &&SimNode| node.core().is_some_and(|it| !has_final_role(it));
-    cluster.shared.world.lock().nodes.iter().find(is_joining).map(|node| node.name.clone())
+    let is_joining = |node: &&SimNode| node.core().is_some_and(|core| !has_final_role(core));
+    cluster.shared.world.lock().machines.iter().find(is_joining).map(|node| node.name.clone())
 }
 
 /// Checks that all watchers receive the remaining events soon after the last write.
@@ -531,23 +566,27 @@ fn check_watchers_catch_up(
 ) -> Result<(), Failure> {
     watch_checks.set_phase(WatchPhase::ReceiveOnly);
     cluster.run_until(SETTLE_TIMEOUT, Cluster::is_settled)?;
+
     // A client needs a round trip for each page of events, and a ping to learn the newest revision.
-    let has_clients = !cluster.shared.world.lock().clients.is_empty();
+    let has_clients = !cluster.shared.world.lock().clients.as_slice().is_empty();
     let mut received = None;
-    while has_clients && received.replace(watch_checks.counts()) != received {
+    while has_clients && received != Some(watch_checks.counts()) {
+        received = Some(watch_checks.counts());
         cluster.run_for(settings.election)?;
     }
+
     // A slow consumer can have a backlog of any length, so only the time without events counts.
     let mut idle_rounds = 0;
     let missing = loop {
-        let (_, events) = watch_checks.counts();
+        let events = watch_checks.counts().events;
         cluster.run_for(settings.heartbeat)?;
-        idle_rounds += u32::from(watch_checks.counts().1 == events);
+        idle_rounds += u32::from(watch_checks.counts().events == events);
         let missing = watch_checks.first_missing(|_| true);
         if missing.is_none() || idle_rounds == RECOVERY_ELECTIONS {
             break missing;
         }
     };
+
     watch_checks.set_phase(WatchPhase::RequestProgress);
     let lagging = retry_until_none(cluster, settings, || watch_checks.first_without_progress())?;
     watch_checks.set_phase(WatchPhase::Done);
@@ -589,6 +628,7 @@ fn check_serves(
         let store = store.clone();
         cluster.block_on(async move { caller.call(u32::MAX, &via, &store, &op, limit).await })
     };
+
     for op in [get, put] {
         let mut response = call(op.clone())?;
         if clients::may_be_forgotten(recorder, name, &response) {

@@ -26,6 +26,13 @@ pub(crate) struct WatchChecks {
     events: Arc<AtomicU64>,
 }
 
+/// The numbers of started watchers and of received events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WatchCounts {
+    pub(crate) watchers: u64,
+    pub(crate) events: u64,
+}
+
 /// Identifies a recorded watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WatcherId(pub(crate) usize);
@@ -68,9 +75,9 @@ impl WatchChecks {
     /// Creates the records of a new cluster. Call this before the cluster runs.
     pub(crate) fn new(cluster: &Cluster, max_pinned: u64) -> Self {
         let mut world = cluster.shared.world.lock();
-        let replay = Arc::new(Mutex::new(Replay::new(world.machine_limits)));
-        world.add_checker(Box::new(ReplayChecker(Arc::clone(&replay))));
-        world.replay_opened();
+        let replay = Arc::new(Mutex::new(Replay::new(world.settings.machine_limits)));
+        world.checkers.add(Box::new(ReplayChecker(Arc::clone(&replay))));
+        world.checks().replay_opened();
         drop(world);
         Self { state: Arc::default(), replay, max_pinned, events: Arc::default() }
     }
@@ -84,7 +91,7 @@ impl WatchChecks {
     /// If it does not, registers `waker` to be woken when the phase changes.
     pub(crate) fn poll_phase_change(&self, phase: WatchPhase, waker: &Waker) -> bool {
         let mut state = self.state.lock();
-        if state.phase == phase && !state.waiting.iter().any(|it| it.will_wake(waker)) {
+        if state.phase == phase && !state.waiting.iter().any(|known| known.will_wake(waker)) {
             state.waiting.push(waker.clone());
         }
         state.phase != phase
@@ -95,12 +102,16 @@ impl WatchChecks {
         state.phase = phase;
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
-        waiting.into_iter().for_each(Waker::wake);
+        for waker in waiting {
+            waker.wake();
+        }
     }
 
-    /// Returns the numbers of started watchers and of received events.
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        (self.state.lock().started_watchers, self.events.load(Ordering::Relaxed))
+    pub(crate) fn counts(&self) -> WatchCounts {
+        WatchCounts {
+            watchers: self.state.lock().started_watchers,
+            events: self.events.load(Ordering::Relaxed),
+        }
     }
 
     // ---- one watcher
@@ -129,9 +140,11 @@ impl WatchChecks {
         id
     }
 
-    /// Checks that a new watcher begins at the state of its member, or after all that its client
-    /// has seen. The watcher of a listing may begin earlier, because its values are read
-    /// afterwards.
+    /// Checks that a new watcher does not begin in the past.
+    ///
+    /// It must begin at the revision of its member, or after all that its client has seen. Do not
+    /// call this for the watcher of a listing, which may begin earlier because the listing reads
+    /// its values afterwards.
     pub(crate) fn check_start(&self, cluster: &Cluster, node: NodeId, created: Revision) {
         let replay = self.replay.lock();
         let (rule, seen) = match replay.clients.get(node) {
@@ -180,6 +193,7 @@ impl WatchChecks {
                 return Some(ended);
             }
         };
+
         let upto = batch.revision();
         let is_fragment = batch.is_fragment();
         self.events.fetch_add(batch.events().len() as u64, Ordering::Relaxed);
@@ -188,12 +202,13 @@ impl WatchChecks {
             let delivered = batch.events().iter().map(|event| DeliveredEvent::within(scope, event));
             let delivered: Vec<DeliveredEvent> = delivered.collect();
             let paths = watcher.rare_paths(replay, &delivered, is_fragment);
-            watcher
-                .check_batch(replay, &delivered, upto, is_fragment)
-                .map(|()| (watcher.node(), paths))
+            watcher.check_batch(replay, &delivered, upto, is_fragment)?;
+            Ok((watcher.node(), paths))
         });
         self.replay.lock().clients.on_seen(node, upto);
-        paths.into_iter().for_each(|path| cluster.record_rare_path(path));
+        for path in paths {
+            cluster.record_rare_path(path);
+        }
         None
     }
 
@@ -294,8 +309,8 @@ impl WatchChecks {
         let state = self.state.lock();
         let replay = self.replay.lock();
         let ids = (0..).map(WatcherId).zip(&state.watchers);
-        let mut watcher = ids.filter_map(|(id, it)| it.as_ref().filter(|_| which(id)));
-        watcher.find_map(|watcher| Some(format!("{watcher}: {}", watcher.missing(&replay)?)))
+        let mut selected = ids.filter_map(|(id, watcher)| watcher.as_ref().filter(|_| which(id)));
+        selected.find_map(|watcher| Some(format!("{watcher}: {}", watcher.missing(&replay)?)))
     }
 
     /// Describes the first watcher that has not reported the newest revision on request.
@@ -305,15 +320,16 @@ impl WatchChecks {
         // A watch set reports no progress while a watcher in it waits for a future revision
         // (`WAT-26`).
         let waiting = state.waiting_sets(&replay);
-        let must_report = |it: &&WatcherCheck| it.set.is_none_or(|set| !waiting.contains(&set));
-        let mut options = state.watchers.iter().flatten().filter(must_report);
-        let lagging = options.find(|watcher| watcher.is_behind(&replay))?;
+        let must_report =
+            |watcher: &&WatcherCheck| watcher.set.is_none_or(|set| !waiting.contains(&set));
+        let mut watchers = state.watchers.iter().flatten().filter(must_report);
+        let lagging = watchers.find(|watcher| watcher.is_behind(&replay))?;
         Some(format!("{lagging}: complete (WAT-25): the requested progress was not reported"))
     }
 }
 
 fn end_reason(cluster: &Cluster, end: &WatchEnd) -> EndReason {
-    let may_fail = || cluster.shared.world.lock().nodes.iter().any(|node| node.may_fail_reads);
+    let may_fail = || cluster.shared.world.lock().machines.may_fail_reads();
     match end {
         WatchEnd::Failed(error) if (error.is_corrupt() || error.is_io()) && may_fail() => {
             EndReason::Unreadable

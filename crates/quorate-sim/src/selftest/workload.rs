@@ -100,23 +100,24 @@ impl KvWorkload {
         let burst = [1, 1, 5, 50].get(rng.position(4)).copied().unwrap_or(1);
         let each = calls / u64::from(clients);
         let pauses = u32::try_from((each / burst).max(1)).unwrap_or(u32::MAX);
-        let mut part = |max: u64| u32::try_from(rng.below(max)).unwrap_or_default() * 10_000;
+
+        let mut draw_rate = |max: u64| u32::try_from(rng.below(max)).unwrap_or_default() * 10_000;
         let mix = CallMix {
-            writes: 200_000 + part(60),
-            ranges: part(40),
-            serializable: part(60),
-            past: part(30),
-            deletes: part(40),
-            compactions: part(3),
-            txns: part(50),
-            options: part(30) + if needs_values { 100_000 } else { 0 },
-            leader_transfers: part(2),
+            writes: 200_000 + draw_rate(60),
+            ranges: draw_rate(40),
+            serializable: draw_rate(60),
+            past: draw_rate(30),
+            deletes: draw_rate(40),
+            compactions: draw_rate(3),
+            txns: draw_rate(50),
+            options: draw_rate(30) + if needs_values { 100_000 } else { 0 },
+            leader_transfers: draw_rate(2),
         };
         Self {
             clients,
             calls,
             keys,
-            hot: part(100),
+            hot: draw_rate(100),
             value_bytes,
             needs_values,
             pause: (duration / pauses).saturating_mul(2),
@@ -168,10 +169,12 @@ impl KvClient {
                 let pause = self.rng.duration(Duration::ZERO, self.workload.pause);
                 clock.sleep(pause).await;
             }
+
             let names = self.cluster.names();
             if self.rng.chance(self.workload.mix.leader_transfers) {
                 self.transfer_leadership(&names).await;
             }
+
             let Some(name) = self.rng.pick(&names) else { return };
             let client = self.endpoints.draw_any_client(&mut self.rng);
             let (name, store) = match (&client, self.cluster.store(name)) {
@@ -180,6 +183,7 @@ impl KvClient {
                 // Skip members that are down.
                 (None, Err(_)) => continue,
             };
+
             if self.rng.chance(self.workload.mix.txns) {
                 self.transact(name, &store).await;
                 continue;
@@ -199,8 +203,7 @@ impl KvClient {
             }
             _ => {
                 let txn = self.draw_txn(MAX_NESTING);
-                let serializable = false;
-                self.call(name, store, &Operation::Txn { txn, serializable }).await;
+                self.call(name, store, &Operation::Txn { txn, serializable: false }).await;
             }
         }
     }
@@ -252,7 +255,7 @@ impl KvClient {
         let to = self.rng.pick(names);
         let (Some(leader), Some(to)) = (leader, to) else { return };
         if let Ok(transfer) = self.cluster.transfer_leader(&leader, to) {
-            drop(transfer.timeout(self.workload.timeout).await);
+            let _ = transfer.timeout(self.workload.timeout).await;
         }
     }
 }

@@ -1,361 +1,293 @@
-//! Injects faults into a simulation and ends them.
+//! Decides when and where the random faults occur, begins them, and ends them.
 
-use std::path::Path;
 use std::time::Duration;
 
-use super::{SimEvent, World};
-use crate::disk::Plan;
+use super::World;
+use super::disk_faults::DiskFaultHandler;
+use super::events::{ActiveFault, SimEvent};
+use super::link_faults::LinkFaultHandler;
 use crate::faults::{Fault, Faults};
-use crate::node::{HISTORY, SimNode};
 use crate::trace::TraceEvent;
-use quorate::internals::{ClientHost, nanos};
+use quorate::internals::ClientHost;
 
-/// A fault that lasts until its scheduled end.
-#[derive(Clone, Debug)]
-pub(crate) enum ActiveFault {
-    /// Links are cut. The end of the fault restores them, unless `World::heal_count` has changed.
-    CutLinks(Fault, Vec<(usize, usize)>, u64),
-    /// The link from one member to another has an additional delay.
-    SlowLink(usize, usize),
-    /// A disk has an additional delay.
-    SlowDisk(usize),
-    /// The size of a disk is limited.
-    FullDisk(usize),
-    /// A clock runs extremely slowly. When the fault ends, the clock gets a new rate.
-    StoppedClock(usize),
+/// The drift of a clock that has almost stopped, in parts per million.
+const STOPPED_CLOCK_RATE: i64 = -999_000;
+
+/// The time for which a member is down when it restarts in order to find damage on its disk.
+const DOWNTIME_AFTER_DAMAGE: Duration = Duration::from_millis(10);
+
+/// Begins and ends faults.
+///
+/// A fault can affect any component, so this handler borrows the whole world. It leaves the details
+/// to the other handlers.
+pub(crate) struct FaultHandler<'a> {
+    pub(super) world: &'a mut World,
 }
 
-/// The maximum number of disk operations before an injected failure occurs.
-const MAX_OPS_BEFORE_FAILURE: u64 = 40;
+impl FaultHandler<'_> {
+    // ---- random faults
 
-/// The maximum free space of a disk that becomes full, in bytes.
-const MAX_FREE_BYTES: u64 = 64 << 10;
-
-/// The maximum delay of a late report that a member is gone.
-const MAX_REPORT_DELAY: Duration = Duration::from_secs(3);
-
-impl World {
     /// Injects these faults from now on. Each fault schedules its next occurrence.
-    pub(crate) fn inject_faults(&mut self, faults: Faults) {
-        self.network.set_faults(&faults);
-        self.faults_enabled = true;
-        self.fault_generation += 1;
+    pub(crate) fn enable(&mut self, faults: Faults) {
         let kinds: Vec<Fault> = faults.kinds().collect();
-        self.had_false_crashes |= faults.has(Fault::FalseCrash);
-        self.faults = faults;
+        self.world.network.set_faults(&faults);
+        self.world.faults.enable(faults);
         for fault in kinds {
-            self.schedule_next_fault(fault);
+            self.schedule_next(fault);
         }
-        for position in (0..self.nodes.len()).chain(self.running_clients()) {
-            self.set_rate(position);
+        for position in (0..self.world.machines.len()).chain(self.world.clients.running()) {
+            self.draw_clock_rate(position);
         }
     }
 
     /// Ends all faults, injects no more, and starts the members that are down.
     ///
     /// Process pauses and disk stalls are not cut short: they end at their scheduled time.
-    pub(crate) fn end_faults(&mut self) {
-        self.faults_enabled = false;
-        self.stranger = None;
-        self.faults = Faults::none();
-        self.network.set_faults(&self.faults);
-        self.heal();
-        for position in 0..self.nodes.len() {
-            let Some(node) = self.nodes.get_mut(position) else { continue };
-            node.slow = Duration::ZERO;
+    pub(crate) fn end_all(&mut self) {
+        #[cfg(feature = "selftest")]
+        {
+            self.world.stranger = None;
+        }
+        self.world.faults.disable();
+        self.world.network.set_faults(&self.world.faults.rates);
+        self.world.network.heal();
+        for position in 0..self.world.machines.len() {
+            let node = &mut self.world.machines[position];
+            node.disk_delay = Duration::ZERO;
             node.disk.clear_faults();
             node.has_io_faults = false;
-            self.start_if_down(position);
-            self.set_rate(position);
+            self.world.machines.start_if_down(&mut self.world.cx, position);
+            self.draw_clock_rate(position);
         }
-        self.running_clients().into_iter().for_each(|position| self.set_rate(position));
-    }
-
-    /// Restores all cut links and removes all added link delays.
-    pub(crate) fn heal(&mut self) {
-        self.heal_count += 1;
-        self.network.heal();
-    }
-
-    /// Returns whether all pauses and stalls have ended.
-    pub(crate) fn is_unblocked(&self) -> bool {
-        self.nodes.iter().all(|node| node.blocked_until() <= self.now)
-            && self.clients.iter().all(|client| client.paused_until <= self.now)
-    }
-
-    fn schedule_next_fault(&mut self, fault: Fault) {
-        if let Some(after) = self.faults.next(fault, &mut self.rng) {
-            self.schedule(after, SimEvent::BeginFault(fault, self.fault_generation));
+        for position in self.world.clients.running() {
+            self.draw_clock_rate(position);
         }
     }
 
-    pub(crate) fn begin_fault(&mut self, fault: Fault, fault_generation: u64) {
-        if !self.faults_enabled || fault_generation != self.fault_generation {
+    /// Begins a scheduled fault at a random machine, and schedules the next fault of this kind.
+    pub(super) fn begin(&mut self, fault: Fault, generation: u64) {
+        if !self.world.faults.is_enabled || generation != self.world.faults.generation {
             return;
         }
-        self.schedule_next_fault(fault);
-        let duration = self.faults.draw_duration(fault, &mut self.rng);
-        let in_use = self.nodes.iter().enumerate().filter(|(_, node)| !node.is_retired());
-        let positions: Vec<_> = in_use.map(|(position, _)| position).collect();
-        if let Some(&position) = self.rng.pick(&positions)
-            && !(self.suspends_crashes && fault.ends_processes())
-        {
-            self.inject(fault, position, duration);
+        self.schedule_next(fault);
+
+        let World { cx, machines, faults, .. } = &mut *self.world;
+        let duration = faults.rates.draw_duration(fault, &mut cx.rng);
+        let Some(&position) = cx.rng.pick(&machines.positions_in_use()) else { return };
+        if faults.suspends_crashes && fault.ends_processes() {
+            return;
+        }
+        if let Some(description) = self.inject(fault, position, duration) {
+            let message = format!("{description}, for {duration:?}");
+            self.world.cx.coverage.count_fault(fault);
+            self.world.cx.record(TraceEvent::FaultBegan { fault, message });
         }
     }
 
-    /// Injects a fault now. `position` is the affected member, if the fault affects only one
-    /// member.
-    pub(crate) fn inject(&mut self, fault: Fault, position: usize, duration: Duration) {
-        let message = match fault {
-            Fault::Partition => self.partition(duration),
-            Fault::OneWay => self.cut_one_way(position, duration),
-            Fault::SlowLink => self.slow_link(position, duration),
-            Fault::FalseCrash => {
-                self.report_gone_at_random(position, 600_000);
-                Some(self.name(position))
-            }
-            Fault::Crash | Fault::PowerLoss => {
-                if fault == Fault::Crash && self.nodes[position].running().is_some() {
-                    self.report_gone_at_random(position, 900_000);
-                }
-                self.crash(position, fault == Fault::PowerLoss);
-                self.open_after(position, duration);
-                Some(self.name(position))
-            }
-            Fault::Blackout => {
-                for position in 0..self.nodes.len() {
-                    self.crash(position, true);
-                    self.open_after(position, duration);
-                }
-                Some("all members".to_owned())
-            }
-            Fault::Pause => self.pause(position, duration),
-            Fault::ClientCrash | Fault::ClientPause | Fault::ConnectionReset | Fault::BlackHole => {
-                self.inject_client_fault(fault, duration)
-            }
-            Fault::ClockJump if !self.clients.is_empty() && self.rng.chance(300_000) => {
-                self.inject_client_fault(fault, duration)
-            }
-            Fault::ClockJump => self.inject_clock_fault(position, duration),
-            Fault::SlowDisk | Fault::StalledDisk => self.slow_disk(fault, position, duration),
-            Fault::FailedWrite | Fault::FailedRead | Fault::FullDisk => {
-                self.fail_disk(fault, position, duration)
-            }
-            Fault::BitRot | Fault::BitRotAnywhere => self.flip_random_bit(fault, position),
-            Fault::HistoryDamage => self.damage_history(position),
-        };
-        if let Some(message) = message {
-            self.coverage.fault(fault);
-            self.add(TraceEvent::FaultBegan {
-                fault,
-                message: format!("{message}, for {duration:?}"),
-            });
-        }
-    }
-
-    pub(crate) fn end_fault(&mut self, active: ActiveFault) {
+    /// Ends a fault at its scheduled end.
+    pub(super) fn end(&mut self, active: ActiveFault) {
         let (fault, message) = match active {
-            ActiveFault::CutLinks(fault, links, heal_count) => {
-                // Leave the links alone if `heal` was called after this fault began. They may have
-                // been cut again for another reason.
-                if heal_count == self.heal_count {
+            ActiveFault::CutLinks { fault, links, heal_count } => {
+                // Leave the links alone if the network was healed after this fault began. They may
+                // have been cut again for another reason.
+                if heal_count == self.world.network.heal_count() {
                     for (from, to) in links {
-                        self.network.restore(from, to);
+                        self.world.network.restore(from, to);
                     }
                 }
                 (fault, "links restored".to_owned())
             }
-            ActiveFault::SlowLink(from, to) => {
-                self.network.slow(from, to, Duration::ZERO);
-                (Fault::SlowLink, format!("{} → {}", self.name(from), self.name(to)))
+            ActiveFault::SlowLink { from, to } => {
+                self.world.network.slow(from, to, Duration::ZERO);
+                (Fault::SlowLink, self.links().link_name(from, to))
             }
             ActiveFault::SlowDisk(position) => {
-                if let Some(node) = self.nodes.get_mut(position) {
-                    node.slow = Duration::ZERO;
-                }
-                (Fault::SlowDisk, self.name(position))
+                self.world.machines[position].disk_delay = Duration::ZERO;
+                (Fault::SlowDisk, self.world.machines.name(position))
             }
             ActiveFault::FullDisk(position) => {
-                if let Some(node) = self.nodes.get_mut(position) {
-                    node.disk.set_capacity(None);
-                }
-                (Fault::FullDisk, self.name(position))
+                self.world.machines[position].disk.set_capacity(None);
+                (Fault::FullDisk, self.world.machines.name(position))
             }
             ActiveFault::StoppedClock(position) => {
-                self.set_rate(position);
-                (Fault::ClockJump, self.name(position))
+                self.draw_clock_rate(position);
+                (Fault::ClockJump, self.world.machines.name(position))
             }
         };
-        self.add(TraceEvent::FaultEnded { fault, message });
+        self.world.cx.record(TraceEvent::FaultEnded { fault, message });
     }
 
-    // ---- links
-
-    fn partition(&mut self, duration: Duration) -> Option<String> {
-        let count = self.nodes.len();
-        if count < 2 {
-            return None;
+    fn schedule_next(&mut self, fault: Fault) {
+        let World { cx, faults, .. } = &mut *self.world;
+        if let Some(delay) = faults.rates.draw_interval(fault, &mut cx.rng) {
+            cx.schedule(delay, SimEvent::BeginFault { fault, generation: faults.generation });
         }
-        // Choose a random subset that contains at least one member, but not all of them.
-        let chosen = 1 + self.rng.below((1 << count.min(16)) - 2);
-        let side = |position: usize| chosen >> position & 1 == 1;
-        let mut links = Vec::new();
-        for from in 0..count {
-            links.extend((0..count).filter(|to| side(from) != side(*to)).map(|to| (from, to)));
-        }
-        let names: Vec<String> = (0..count)
-            .filter(|position| side(*position))
-            .map(|position| self.name(position))
-            .collect();
-        self.cut(Fault::Partition, links, duration);
-        Some(format!("{} separated from the others", names.join(" ")))
     }
 
-    fn cut_one_way(&mut self, from: usize, duration: Duration) -> Option<String> {
-        let to = self.draw_other_position(from)?;
-        self.cut(Fault::OneWay, vec![(from, to)], duration);
-        Some(format!("{} → {}", self.name(from), self.name(to)))
-    }
-
-    fn cut(&mut self, fault: Fault, links: Vec<(usize, usize)>, duration: Duration) {
-        for (from, to) in &links {
-            self.network.cut(*from, *to);
-        }
-        self.schedule(
-            duration,
-            SimEvent::EndFault(ActiveFault::CutLinks(fault, links, self.heal_count)),
-        );
-    }
-
-    fn slow_link(&mut self, from: usize, duration: Duration) -> Option<String> {
-        let to = self.draw_other_position(from)?;
-        let by = self.rng.duration(Duration::from_millis(5), Duration::from_millis(500));
-        self.network.slow(from, to, by);
-        self.schedule(duration, SimEvent::EndFault(ActiveFault::SlowLink(from, to)));
-        Some(format!("{} → {} delayed by {by:?}", self.name(from), self.name(to)))
-    }
-
-    /// Lets each member report that a process is gone, with this chance in a million.
-    fn report_gone_at_random(&mut self, position: usize, rate: u32) {
-        let max_delay = if self.rng.chance(300_000) { MAX_REPORT_DELAY } else { Duration::ZERO };
-        for witness in 0..self.nodes.len() {
-            let delay = self.rng.duration(Duration::ZERO, max_delay + Duration::from_millis(1));
-            if self.rng.chance(rate) {
-                self.report_gone(position, witness, delay);
+    /// Injects a fault now. A fault that affects a single member affects the one at `position`.
+    ///
+    /// Returns a description for the event log, or `None` if the fault is impossible at the moment.
+    fn inject(&mut self, fault: Fault, position: usize, duration: Duration) -> Option<String> {
+        let name = self.world.machines.name(position);
+        match fault {
+            Fault::Partition => self.links().partition(duration),
+            Fault::OneWay => self.links().cut_one_way(position, duration),
+            Fault::SlowLink => self.links().slow_link(position, duration),
+            Fault::FalseCrash => {
+                self.links().report_gone_at_random(position, 600_000);
+                Some(name)
+            }
+            Fault::Crash => {
+                if self.world.machines.running(position).is_some() {
+                    self.links().report_gone_at_random(position, 900_000);
+                }
+                self.restart(position, false, duration);
+                Some(name)
+            }
+            Fault::PowerLoss => {
+                self.restart(position, true, duration);
+                Some(name)
+            }
+            Fault::Blackout => {
+                for position in 0..self.world.machines.len() {
+                    self.restart(position, true, duration);
+                }
+                Some("all members".to_owned())
+            }
+            Fault::Pause => {
+                self.pause(position, duration);
+                Some(name)
+            }
+            Fault::ClientCrash | Fault::ClientPause | Fault::ConnectionReset | Fault::BlackHole => {
+                self.inject_client_fault(fault, duration)
+            }
+            Fault::ClockJump => {
+                let has_clients = !self.world.clients.as_slice().is_empty();
+                if has_clients && self.world.cx.rng.chance(300_000) {
+                    self.inject_client_fault(fault, duration)
+                } else {
+                    Some(self.inject_clock_fault(position, duration))
+                }
+            }
+            Fault::SlowDisk | Fault::StalledDisk => {
+                Some(self.disks().slow(fault, position, duration))
+            }
+            Fault::FailedWrite | Fault::FailedRead | Fault::FullDisk => {
+                Some(self.disks().fail(fault, position, duration))
+            }
+            Fault::BitRot | Fault::BitRotAnywhere => {
+                let description = self.disks().flip_random_bit(fault, position)?;
+                self.world.notify_damaged(position);
+                // The member detects the damage only when it reads the file, so restart the member.
+                self.restart(position, false, DOWNTIME_AFTER_DAMAGE);
+                Some(description)
+            }
+            Fault::HistoryDamage => {
+                let description = self.disks().damage_history(position)?;
+                self.world.notify_damaged(position);
+                if self.world.cx.rng.chance(200_000) {
+                    self.restart(position, false, DOWNTIME_AFTER_DAMAGE);
+                }
+                Some(description)
             }
         }
-    }
-
-    fn draw_other_position(&mut self, excluded: usize) -> Option<usize> {
-        let count = self.nodes.len();
-        let step = 1 + self.rng.position(count.checked_sub(1).filter(|others| *others > 0)?);
-        Some((excluded + step) % count)
     }
 
     // ---- processes and clocks
 
-    pub(crate) fn pause(&mut self, position: usize, duration: Duration) -> Option<String> {
-        let until = self.now.saturating_add(nanos(duration));
-        if let Some(client) = self.client_mut(position) {
-            client.paused_until = client.paused_until.max(until);
-            return Some(client.name.clone());
-        }
-        let node = self.nodes.get_mut(position)?;
-        node.paused_until = node.paused_until.max(until);
-        Some(node.name.clone())
+    /// Kills the process of a member, and starts it again after `downtime`.
+    pub(crate) fn restart(&mut self, position: usize, loses_power: bool, downtime: Duration) {
+        self.world.stopper().crash(position, loses_power);
+        self.world.machines.open_after(&mut self.world.cx, position, downtime);
     }
 
-    fn inject_clock_fault(&mut self, position: usize, duration: Duration) -> Option<String> {
-        let now = self.now;
-        let stops = self.rng.chance(500_000);
-        let node = self.nodes.get_mut(position)?;
-        if stops {
-            node.clock.set_rate(now, -999_000);
-            self.schedule(duration, SimEvent::EndFault(ActiveFault::StoppedClock(position)));
+    /// Pauses a member or a client for `duration`.
+    pub(crate) fn pause(&mut self, position: usize, duration: Duration) {
+        let paused_until = match self.world.clients.get_mut(position) {
+            Some(client) => &mut client.paused_until,
+            None => &mut self.world.machines[position].paused_until,
+        };
+        *paused_until = self.world.cx.after(duration).max(*paused_until);
+    }
+
+    /// Gives the clock of a member or a client a random rate, within the drift that the configured
+    /// faults allow.
+    pub(super) fn draw_clock_rate(&mut self, position: usize) {
+        let World { cx, machines, clients, faults, .. } = &mut *self.world;
+        let rate = faults.rates.draw_clock_rate(&mut cx.rng);
+        if let Some(client) = clients.get_mut(position) {
+            client.clock.set_rate(cx.now, rate);
+            client.host.wake();
         } else {
-            node.clock.jump(now, duration);
-        }
-        self.schedule_iteration(position);
-        let how = if stops { "stops" } else { "jumps ahead" };
-        Some(format!("the clock of {} {how}", self.name(position)))
-    }
-
-    /// Gives a clock a random rate, within the drift that the configured faults allow.
-    pub(super) fn set_rate(&mut self, position: usize) {
-        let max_rate = u64::from(self.faults.clock_rate);
-        let drawn = i64::try_from(self.rng.below(2 * max_rate + 1)).unwrap_or_default();
-        let rate = drawn - i64::from(self.faults.clock_rate);
-        let now = self.now;
-        if let Some(client) = self.client_mut(position) {
-            client.clock.set_rate(now, rate);
-            return client.host.wake();
-        }
-        if let Some(node) = self.nodes.get_mut(position) {
-            node.clock.set_rate(now, rate);
-        }
-        self.schedule_iteration(position);
-    }
-
-    // ---- disks
-
-    fn slow_disk(&mut self, fault: Fault, position: usize, duration: Duration) -> Option<String> {
-        let by = self.rng.duration(Duration::from_millis(1), Duration::from_millis(100));
-        if fault == Fault::StalledDisk {
-            self.stall(position, duration);
-            return Some(self.name(position));
-        }
-        self.nodes.get_mut(position)?.slow = by;
-        self.schedule(duration, SimEvent::EndFault(ActiveFault::SlowDisk(position)));
-        Some(format!("{} delayed by {by:?}", self.name(position)))
-    }
-
-    pub(crate) fn stall(&mut self, position: usize, duration: Duration) {
-        let until = self.now.saturating_add(nanos(duration));
-        if let Some(node) = self.nodes.get_mut(position) {
-            node.stalled_until = node.stalled_until.max(until);
+            machines[position].clock.set_rate(cx.now, rate);
+            machines.schedule_iteration(cx, position);
         }
     }
 
-    fn fail_disk(&mut self, fault: Fault, position: usize, duration: Duration) -> Option<String> {
-        let at = self.rng.below(MAX_OPS_BEFORE_FAILURE);
-        let sync = self.rng.chance(500_000);
-        let node = self.nodes.get_mut(position)?;
-        node.has_io_faults = true;
+    /// Stops the clock of a member for `duration`, or lets it jump ahead by that time.
+    fn inject_clock_fault(&mut self, position: usize, duration: Duration) -> String {
+        let World { cx, machines, .. } = &mut *self.world;
+        let clock = &mut machines[position].clock;
+        let change = if cx.rng.chance(500_000) {
+            clock.set_rate(cx.now, STOPPED_CLOCK_RATE);
+            cx.schedule(duration, SimEvent::EndFault(ActiveFault::StoppedClock(position)));
+            "stops"
+        } else {
+            clock.jump(cx.now, duration);
+            "jumps ahead"
+        };
+        machines.schedule_iteration(cx, position);
+        format!("the clock of {} {change}", machines.name(position))
+    }
+
+    // ---- clients
+
+    /// Kills a client. Its member finds out only if the operating system closes the connection.
+    pub(crate) fn crash_client(&mut self, position: usize) {
+        let is_noticed = self.world.cx.rng.chance(500_000);
+        self.world.sockets().close_all(position, is_noticed);
+        self.world.clients.end(&mut self.world.checkers, position);
+    }
+
+    /// Lets nothing arrive on the current connections of a client for `duration`.
+    pub(crate) fn hold_connections(&mut self, position: usize, duration: Duration) {
+        let World { cx, connections, faults, .. } = &mut *self.world;
+        let until = cx.after(duration);
+        faults.delayed_until = faults.delayed_until.max(until);
+        connections.hold(position, until);
+    }
+
+    /// Injects a fault into a random client. Returns the client's name, or `None` if none runs.
+    fn inject_client_fault(&mut self, fault: Fault, duration: Duration) -> Option<String> {
+        let position = *self.world.cx.rng.pick(&self.world.clients.running())?;
         match fault {
-            Fault::FailedWrite if sync => node.disk.fail_sync(at / 4),
-            Fault::FailedWrite => node.disk.plan(Plan::FailAt(at)),
-            Fault::FailedRead => {
-                node.may_fail_reads = true;
-                node.disk.fail_read(at);
+            Fault::ClientCrash => self.crash_client(position),
+            Fault::ClientPause => self.pause(position, duration),
+            Fault::BlackHole => self.hold_connections(position, duration),
+            Fault::ConnectionReset => {
+                let client_notices = self.world.cx.rng.chance(800_000);
+                let member_notices = self.world.cx.rng.chance(500_000);
+                self.world.connections.reset(position, [client_notices, member_notices]);
             }
-            _ => {
-                let left = at * MAX_FREE_BYTES / MAX_OPS_BEFORE_FAILURE;
-                node.disk.set_capacity(Some(node.disk.used() + left));
-                self.schedule(duration, SimEvent::EndFault(ActiveFault::FullDisk(position)));
+            Fault::ClockJump => {
+                let client = self.world.clients.get_mut(position)?;
+                client.clock.jump(self.world.cx.now, duration);
+                client.host.wake();
             }
+            other => unreachable!("no fault of a client: {other}"),
         }
-        Some(self.name(position))
+        Some(self.world.clients.name(position))
     }
 
-    /// Returns whether the intact disks of the other members form a quorum.
-    pub(super) fn are_others_intact(&self, node: &SimNode) -> bool {
-        self.has_quorum_of(|other| !other.is_damaged && other.id != node.id)
+    // ---- handlers
+
+    pub(crate) fn links(&mut self) -> LinkFaultHandler<'_> {
+        let World { cx, machines, network, .. } = &mut *self.world;
+        LinkFaultHandler { cx, machines, network }
     }
 
-    fn flip_random_bit(&mut self, fault: Fault, position: usize) -> Option<String> {
-        let node = self.nodes.get(position).filter(|_| !self.is_founding)?;
-        let is_repairable = self.are_others_intact(node);
-        if fault == Fault::BitRot && !node.is_damaged && !is_repairable {
-            return None;
-        }
-        // A member that has lost a value opens nevertheless, so the checkers expect it to serve.
-        let may_damage = |path: &Path| is_repairable || path.extension() != Some(HISTORY.as_ref());
-        let (path, offset) = node.disk.corrupt_among(&mut self.rng, may_damage)?;
-        self.notify_damaged(position);
-        // The member detects the damage only when it reads the file, so restart the member.
-        self.crash(position, false);
-        self.open_after(position, Duration::from_millis(10));
-        Some(format!("{} at byte {offset} of {}", self.name(position), path.display()))
+    pub(crate) fn disks(&mut self) -> DiskFaultHandler<'_> {
+        let World { cx, machines, faults, .. } = &mut *self.world;
+        DiskFaultHandler { cx, machines, faults }
     }
 }

@@ -1,109 +1,152 @@
 //! Runs the snapshot worker's jobs, which handle snapshots and create new member directories.
 
-use super::process::{InterruptedIo, SYNC_LATENCY};
-use super::{SimEvent, World};
-use crate::checker::MemberEvent;
-use crate::coverage::RarePath;
-use crate::node::SimNode;
-use crate::trace::TraceEvent;
-use quorate::internals::{Input, MemberInput, OldFiles};
+use std::path::PathBuf;
 
-impl World {
-    pub(super) fn start_snapshot_job(&mut self, position: usize) {
-        let latency = self.draw_latency(SYNC_LATENCY.0, SYNC_LATENCY.1 * 10);
-        let Some(node) = self.nodes.get_mut(position) else { return };
-        let generation = node.generation;
-        let slow = node.slow;
+use super::checkers::{CheckHandler, Checkers};
+use super::clients::Clients;
+use super::context::Context;
+use super::events::ProcessEvent;
+use super::fault_state::FaultState;
+use super::log_writes::SYNC_LATENCY;
+use super::machines::Machines;
+use super::stop::PlannedCrash;
+use crate::coverage::RarePath;
+use crate::node::HISTORY;
+use crate::trace::TraceEvent;
+use quorate::Result;
+use quorate::internals::{
+    Input, MemberInput, Output, Record, ReplicaInput, SnapshotInput, byte_strings,
+};
+
+/// Does the work of the snapshot thread of a node. After an error, the caller must halt the member.
+pub(super) struct JobHandler<'a> {
+    pub(super) cx: &'a mut Context,
+    pub(super) machines: &'a mut Machines,
+    pub(super) clients: &'a Clients,
+    pub(super) checkers: &'a mut Checkers,
+    pub(super) faults: &'a FaultState,
+}
+
+impl JobHandler<'_> {
+    /// Schedules the end of the oldest job, unless a job is running. The job does all its work at
+    /// that time.
+    pub(super) fn start_next(&mut self, position: usize) {
+        let latency = self.cx.draw_latency(SYNC_LATENCY.start..SYNC_LATENCY.end * 10);
+        let node = &mut self.machines[position];
+        let latency = latency.saturating_add(node.disk_delay);
         let Some(running) = node.running_mut() else { return };
         if running.is_job_running || running.queues.jobs.is_empty() {
             return;
         }
         running.is_job_running = true;
-        self.schedule(
-            latency.saturating_add(slow),
-            SimEvent::JobDone { node: position, generation },
-        );
+        self.machines.schedule(self.cx, position, latency, ProcessEvent::JobDone);
     }
 
-    pub(crate) fn on_job_done(&mut self, position: usize, generation: u64) {
-        if !self.is_current_generation(position, generation) {
-            return;
+    /// Decides at random whether the process crashes in its oldest job.
+    ///
+    /// This affects only the jobs that create a member or write history files.
+    pub(super) fn draw_crash(&mut self, position: usize) -> Option<PlannedCrash> {
+        if self.machines[position].running_plan().is_some() {
+            let crash = PlannedCrash::draw(self.faults, &mut self.cx.rng)?;
+            self.cx.coverage.hit(RarePath::CrashWhileCreating);
+            return Some(crash);
         }
-        let now = self.now;
-        let Some(node) = self.nodes.get_mut(position) else { return };
-        let retry_at = node.blocked_until();
-        if now < retry_at {
-            return self.schedule_at(retry_at, SimEvent::JobDone { node: position, generation });
-        }
-        // Sometimes crash while the job creates a member. Creation is so short that the regular
-        // random crashes would hardly ever interrupt it.
-        if node.running_plan().is_some()
-            && let Some((within, power)) = self.draw_open_crash()
-        {
-            self.coverage.hit(RarePath::CrashWhileCreating);
-            self.stop(position, InterruptedIo::Job(within), power);
-            return self.open_later(position);
-        }
-        if self.crash_while_saving(position) {
-            return;
-        }
-        self.run_snapshot_job(position);
-    }
 
-    /// Runs the oldest snapshot job.
-    pub(crate) fn run_snapshot_job(&mut self, position: usize) {
-        self.announce_job(position);
-        let old_files = self.observe_job(position);
-        let Some(running) = self.nodes.get_mut(position).and_then(SimNode::running_mut) else {
-            return;
-        };
-        running.is_job_running = false;
-        let Some(job) = running.queues.jobs.pop_front() else { return };
-        match running.worker.run_job(job, || false) {
-            Ok(Some(report)) => {
-                let taken = match &report {
-                    Input::SnapshotTaken { file, .. } => Some(file.metadata.index.get()),
-                    _ => None,
-                };
-                if matches!(report, Input::SnapshotFailed { .. }) {
-                    self.coverage.hit(RarePath::SnapshotFailed);
-                }
-                running.has_new_directory |= matches!(
-                    &report, Input::Member(input) if matches!(**input, MemberInput::Created(Ok(_)))
-                );
-                running.api.mailbox.push_report(report);
-                if let Some(index) = taken {
-                    self.add(TraceEvent::Snapshot { node: position, index });
-                    self.count_rewrite(position, &old_files);
-                }
-                self.schedule_iteration(position);
+        let (rate, path) = match self.oldest(position)? {
+            Output::TakeSnapshot(_) => (30_000, RarePath::CrashWhileSaving),
+            Output::StageFinish { .. } | Output::StageRecords { .. } => {
+                (200_000, RarePath::CrashInCatchUp)
             }
-            Ok(None) => {}
-            Err(error) => return self.halt(position, error),
+            _ => return None,
+        };
+        let crash = PlannedCrash::draw(self.faults, &mut self.cx.rng)?;
+        if !self.cx.rng.chance(rate) {
+            return None;
         }
-        self.start_snapshot_job(position);
+        self.cx.coverage.hit(path);
+        Some(PlannedCrash { disk_ops: crash.disk_ops / 2, ..crash })
     }
 
-    /// Notifies the checkers if the job that is about to run creates a member.
-    pub(super) fn announce_job(&mut self, position: usize) {
-        if let Some(node) = self.nodes.get_mut(position) {
-            // The state of the former member stays in memory, but loses its files.
-            let old_files = node.running_plan().map(|plan| &plan.old_files);
-            let is_set_aside = matches!(old_files, Some(OldFiles::SetAside { .. }));
-            node.may_fail_reads |= is_set_aside;
+    /// Runs the oldest job, passes its report to the core, and starts the next job.
+    pub(super) fn run_oldest(&mut self, position: usize) -> Result<()> {
+        self.machines[position].prepare_for_job();
+        self.checks().notify_creating(position);
+        let old_files = self.examine_oldest(position);
+
+        let Some(running) = self.machines.running_mut(position) else { return Ok(()) };
+        running.is_job_running = false;
+        let Some(job) = running.queues.jobs.pop_front() else { return Ok(()) };
+        if let Some(report) = running.worker.run_job(job, || false)? {
+            let mut taken = None;
+            match &report {
+                Input::Replica(ReplicaInput::Snapshot(SnapshotInput::Taken { file, .. })) => {
+                    taken = Some(file.metadata.index.get());
+                }
+                Input::Replica(ReplicaInput::Snapshot(SnapshotInput::Failed { .. })) => {
+                    self.cx.coverage.hit(RarePath::SnapshotFailed);
+                }
+                Input::Member(input) if matches!(**input, MemberInput::Created(Ok(_))) => {
+                    running.has_new_directory = true;
+                }
+                _ => {}
+            }
+            running.backend.mailbox.push_report(report);
+            if let Some(index) = taken {
+                self.cx.record(TraceEvent::Snapshot { node: position, index });
+                self.count_rewrite(position, &old_files);
+            }
+            self.machines.schedule_iteration(self.cx, position);
         }
-        self.notify(position, |node, it| {
-            Some(MemberEvent::Creating { node, plan: it.running_plan()? })
-        });
+        self.start_next(position);
+        Ok(())
     }
 
-    /// Notifies the checkers that a node became a new member in its last event loop iteration.
-    pub(super) fn on_created(&mut self, position: usize) {
-        self.update_ids(position);
-        let Some(node) = self.nodes.get_mut(position) else { return };
+    /// Records that a node became a new member in its last event loop iteration.
+    pub(super) fn on_member_created(&mut self, position: usize) {
+        self.machines.update_ids(self.cx, position);
+        let node = &mut self.machines[position];
         node.is_damaged = false;
-        let text = format!("{} continues as a new member", node.name);
-        self.add(TraceEvent::Note { text });
-        self.notify(position, |node, it| Some(MemberEvent::Created { node, core: it.core()? }));
+        self.cx.note(format!("{} continues as a new member", node.name));
+        self.checks().notify_created(position);
+    }
+
+    /// Examines the job that is about to run. Returns the history files if it takes a snapshot.
+    fn examine_oldest(&mut self, position: usize) -> Vec<PathBuf> {
+        match self.oldest(position) {
+            Some(Output::TakeSnapshot(_)) => return self.machines[position].files(HISTORY),
+            Some(Output::StageFinish { base: Some(_), .. }) => {
+                self.cx.coverage.hit(RarePath::OwnRecordsKept);
+            }
+            // The sender has lost a value, so its damage spreads to the disk of the receiver.
+            Some(Output::StageRecords { records, .. })
+                if byte_strings(records).any(Record::is_encoded_stub) =>
+            {
+                if !self.machines.may_fail_reads() && !self.checkers.is_byzantine {
+                    let text = "a catch-up lacks a value, although all disks are intact";
+                    self.cx.fail(text.to_owned());
+                }
+                self.checkers.on_disk_damaged(&mut self.machines[position]);
+            }
+            _ => {}
+        }
+        Vec::new()
+    }
+
+    /// Counts a snapshot that has written another file besides the one with its new records.
+    fn count_rewrite(&mut self, position: usize, old_files: &[PathBuf]) {
+        let files = self.machines[position].files(HISTORY);
+        let new_files = files.iter().filter(|path| Some(*path) > old_files.last());
+        if new_files.count() > 1 {
+            self.cx.coverage.hit(RarePath::FileRewritten);
+        }
+    }
+
+    fn oldest(&self, position: usize) -> Option<&Output> {
+        self.machines.running(position)?.queues.jobs.front()
+    }
+
+    fn checks(&mut self) -> CheckHandler<'_> {
+        let Self { cx, machines, clients, checkers, .. } = self;
+        CheckHandler { cx, machines, clients, checkers }
     }
 }

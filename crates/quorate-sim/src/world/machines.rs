@@ -2,14 +2,19 @@
 //!
 //! A machine keeps its name and its position. Its disk, its addresses and its member can change.
 
-use super::World;
-use super::process::{InterruptedIo, PowerFailure};
+use std::collections::BTreeSet;
+use std::ops::{Deref, DerefMut, Range};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::context::Context;
+use super::events::{ProcessEvent, SimEvent};
 use crate::checker::{has_final_role, is_open};
-use crate::disk::MemoryDisk;
-use crate::node::{ProcessState, SEED_NAME, SimNode};
-use quorate::internals::{Core, EnvelopeAddress, ErrorInternals, RaftRole};
+use crate::node::{RunningProcess, SEED_NAME, SimNode};
+use quorate::client::ClientServer;
+use quorate::internals::{Backend, Core, EnvelopeAddress, ErrorInternals, RaftRole, client_server};
 use quorate::members::MemberState;
-use quorate::{Config, Error, Format, NodeId, Result};
+use quorate::{ClusterId, Config, Error, Format, Incarnation, NodeId, Result};
 
 /// The maximum number of machines, including those whose members have left.
 pub(crate) const MAX_MACHINES: usize = 32;
@@ -26,99 +31,242 @@ const FIRST_IDS: [u64; 7] = [
     0xab1b_0424_ece4_dcbe,
 ];
 
+/// The delay before a simulated supervisor restarts a process that has exited.
+const RESTART_DELAY: Range<Duration> = Duration::from_millis(20)..Duration::from_secs(1);
+
+/// The delay between an input and the event loop iteration that processes it.
+const ITERATION_DELAY: Range<Duration> = Duration::ZERO..Duration::from_micros(10);
+
 /// Changes the configuration of a new machine.
 pub(crate) type Configure = Box<dyn Fn(Config) -> Config + Send>;
 
-impl World {
+/// All machines. Dereferences to a slice, in which the index of a machine is its position.
+pub(crate) struct Machines {
+    nodes: Vec<SimNode>,
+    /// The change that the test makes to the configuration of every new machine.
+    pub(crate) configure: Configure,
+    /// Whether the first machines have a backup, from which the cluster starts.
+    pub(crate) has_backup: bool,
+    /// The members whose data the test has destroyed.
+    pub(crate) lost: BTreeSet<NodeId>,
+}
+
+impl Machines {
+    pub(super) fn new(configure: Configure) -> Self {
+        Self { nodes: Vec::new(), configure, has_backup: false, lost: BTreeSet::new() }
+    }
+
     /// Adds a machine with an empty disk, and returns its position.
-    pub(crate) fn add_machine(&mut self, config: Config, address: String) -> Result<usize> {
+    pub(crate) fn add(
+        &mut self,
+        cx: &mut Context,
+        config: Config,
+        address: String,
+    ) -> Result<usize> {
         let position = self.nodes.len();
         if position == MAX_MACHINES {
             let text = format!("too many machines: {} (limit {MAX_MACHINES})", position + 1);
             return Err(Error::invalid(text));
         }
+
         let derived = (position as u64).wrapping_mul(FIRST_IDS[0]);
         let id = NodeId::new(FIRST_IDS.get(position).copied().unwrap_or(derived));
         let node = SimNode::new(id, config, address);
-        let (cluster, incarnation) = Default::default();
-        let max_message_bytes = node.settings.max_message_bytes;
         let address = EnvelopeAddress {
             format: Format::FIRST,
-            cluster,
+            cluster: ClusterId::default(),
             node: node.id,
-            incarnation,
-            max_message_bytes,
+            incarnation: Incarnation::default(),
+            max_message_bytes: node.settings.max_message_bytes,
         };
-        self.trace.add_name(node.name.clone(), address);
-        self.coverage.add_member(node.id);
+        cx.trace.add_member(node.name.clone(), address);
+        cx.coverage.add_member(node.id);
         self.nodes.push(node);
         Ok(position)
     }
 
     /// Returns the configuration of a new replica, which uses [`SEED_NAME`] as its seed.
     pub(crate) fn new_config(&self, name: &str, address: &str) -> Result<Config> {
-        let config = Config::new(name, format!("/{name}")).seeds([SEED_NAME]);
-        let config =
-            (self.configure)(if address == name { config } else { config.address(address) });
-        config.validate().map(|()| config)
-    }
-
-    /// Starts a replica with an empty disk on the machine `name`, adding that machine if necessary.
-    pub(crate) fn join(&mut self, name: &str, address: &str) -> Result<()> {
-        let config = self.new_config(name, address)?;
-        let Some(position) = self.nodes.iter().position(|node| node.name == name) else {
-            let position = self.add_machine(config, address.to_owned())?;
-            self.start_if_down(position);
-            return Ok(());
-        };
-        self.replace_disk(position, MemoryDisk::new());
-        self.nodes[position].set_config(config);
-        self.nodes[position].addresses = vec![address.to_owned()];
-        self.start_if_down(position);
-        Ok(())
-    }
-
-    /// Kills the process of a machine, and takes the machine out of use. The disk is kept.
-    pub(crate) fn switch_off(&mut self, position: usize) {
-        self.stop(position, InterruptedIo::Nothing, PowerFailure::None);
-        self.nodes[position].state = ProcessState::Retired(MemberState::Removed);
-    }
-
-    /// Kills the process of a machine, and replaces the machine's disk. The process stays down.
-    pub(crate) fn replace_disk(&mut self, position: usize, disk: MemoryDisk) {
-        if self.nodes.get(position).and_then(SimNode::running).is_some() {
-            self.stop(position, InterruptedIo::Nothing, PowerFailure::None);
+        let mut config = Config::new(name, format!("/{name}")).seeds([SEED_NAME]);
+        if address != name {
+            config = config.address(address);
         }
-        let Some(node) = self.nodes.get_mut(position) else { return };
-        node.next_generation();
-        node.disk = disk;
-        node.state = ProcessState::Down;
-        node.is_damaged = false;
-        node.set_config(node.config.clone());
-        self.lost.insert(node.member);
-        self.notify_replaced(position);
+        let config = (self.configure)(config);
+        config.validate()?;
+        Ok(config)
     }
 
     /// Records the ids of a node that has opened, or has become a new member.
-    pub(super) fn update_ids(&mut self, position: usize) {
-        let Some(node) = self.nodes.get_mut(position) else { return };
+    pub(super) fn update_ids(&mut self, cx: &mut Context, position: usize) {
+        let node = &mut self.nodes[position];
         let Some(address) = node.core().map(|core| *core.address()) else { return };
         node.member = address.node;
-        self.trace.set_address(position, address);
+        cx.trace.set_address(position, address);
+    }
+
+    /// Returns the server that accepts the clients of a running member, creating it if necessary.
+    pub(crate) fn client_server(&mut self, position: usize) -> Option<ClientServer> {
+        let running = self.running_mut(position)?;
+        let backend = Arc::clone(&running.backend) as Arc<dyn Backend>;
+        Some(running.server.get_or_insert_with(|| client_server(&backend)).clone())
+    }
+
+    // ---- scheduling
+
+    /// Schedules an event for the current generation of a machine's process.
+    pub(crate) fn schedule_at(
+        &self,
+        cx: &mut Context,
+        position: usize,
+        at: u64,
+        event: ProcessEvent,
+    ) {
+        let generation = self.nodes[position].generation;
+        cx.queue.push(at, SimEvent::Process { position, generation, event });
+    }
+
+    /// Works like [`schedule_at`](Self::schedule_at), but takes a delay instead of a time.
+    pub(crate) fn schedule(
+        &self,
+        cx: &mut Context,
+        position: usize,
+        delay: Duration,
+        event: ProcessEvent,
+    ) {
+        let at = cx.after(delay);
+        self.schedule_at(cx, position, at, event);
+    }
+
+    /// Starts the process of a member after `delay`, if the process is down then.
+    pub(crate) fn open_after(&self, cx: &mut Context, position: usize, delay: Duration) {
+        self.schedule(cx, position, delay, ProcessEvent::Open);
+    }
+
+    /// Restarts a process after a random delay, as a supervisor does. A script has no supervisor.
+    pub(super) fn open_later(&self, cx: &mut Context, position: usize) {
+        if !cx.is_manual {
+            let delay = cx.draw_latency(RESTART_DELAY);
+            self.open_after(cx, position, delay);
+        }
+    }
+
+    pub(crate) fn start_if_down(&self, cx: &mut Context, position: usize) {
+        if self.nodes[position].is_down() {
+            self.open_after(cx, position, Duration::ZERO);
+        }
+    }
+
+    /// Schedules an event loop iteration after a short delay, during which more inputs may arrive.
+    pub(super) fn schedule_iteration(&mut self, cx: &mut Context, position: usize) {
+        let delay = cx.draw_latency(ITERATION_DELAY);
+        let at = cx.after(delay);
+        self.schedule_iteration_at(cx, position, at);
+    }
+
+    fn schedule_iteration_at(&mut self, cx: &mut Context, position: usize, at: u64) {
+        let Some(node) = self.nodes.get_mut(position) else { return };
+        if node.iteration_at.is_none_or(|scheduled| at < scheduled) {
+            node.iteration_at = Some(at);
+            self.schedule_at(cx, position, at, ProcessEvent::Iteration);
+        }
+    }
+
+    /// Handles [`ProcessEvent::Iteration`], and returns whether the event loop must run now.
+    ///
+    /// The loop does not run if an earlier iteration has replaced this one. If the process is
+    /// paused, the iteration moves to the end of the pause.
+    pub(super) fn take_due_iteration(&mut self, cx: &mut Context, position: usize) -> bool {
+        let node = &mut self.nodes[position];
+        if node.iteration_at != Some(cx.now) {
+            return false;
+        }
+        node.iteration_at = None;
+        let paused_until = node.paused_until;
+        if cx.now < paused_until {
+            self.schedule_iteration_at(cx, position, paused_until);
+            return false;
+        }
+        true
+    }
+
+    /// Schedules an event loop iteration for the time `at`. A later call replaces this time.
+    pub(super) fn set_alarm(&mut self, cx: &mut Context, position: usize, at: u64) {
+        let node = &mut self.nodes[position];
+        node.wake_at = at;
+        if node.alarm.is_none_or(|scheduled| at < scheduled) {
+            node.alarm = Some(at);
+            self.schedule_at(cx, position, at, ProcessEvent::Alarm);
+        }
+    }
+
+    /// Wakes a member, or sets the alarm again if the member's timer has moved to a later time.
+    pub(super) fn on_alarm(&mut self, cx: &mut Context, position: usize) {
+        let now = cx.now;
+        let node = &mut self.nodes[position];
+        if node.alarm != Some(now) {
+            return;
+        }
+        node.alarm = None;
+        let wake_at = node.wake_at;
+        if now < wake_at {
+            self.set_alarm(cx, position, wake_at);
+        } else {
+            self.schedule_iteration_at(cx, position, now);
+        }
+    }
+
+    // ---- single machines
+
+    pub(crate) fn running(&self, position: usize) -> Option<&RunningProcess> {
+        self.nodes.get(position)?.running()
+    }
+
+    pub(super) fn running_mut(&mut self, position: usize) -> Option<&mut RunningProcess> {
+        self.nodes.get_mut(position)?.running_mut()
+    }
+
+    pub(crate) fn name(&self, position: usize) -> String {
+        self.nodes.get(position).map_or("?", |node| &node.name).to_owned()
+    }
+
+    pub(crate) fn is_current_generation(&self, position: usize, generation: u64) -> bool {
+        self.nodes.get(position).is_some_and(|node| node.generation == generation)
+    }
+
+    /// Returns the machine that has the data of a member and can run it.
+    pub(crate) fn machine_of(&self, id: NodeId) -> Option<&SimNode> {
+        self.iter().find(|node| node.member == id && node.can_run() && !self.lost.contains(&id))
+    }
+
+    /// Returns the position of the machine with this address. If several machines have the address,
+    /// prefers a running machine.
+    pub(super) fn position_at(&self, address: &str) -> Option<usize> {
+        let machines = self.iter().enumerate().filter(|(_, node)| node.has_address(address));
+        machines.min_by_key(|(_, node)| node.running().is_none()).map(|(position, _)| position)
+    }
+
+    // ---- the whole cluster
+
+    /// Returns the positions of the machines that are not retired.
+    pub(crate) fn positions_in_use(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|position| !self.nodes[*position].is_retired()).collect()
     }
 
     /// Returns the running member that has applied the most entries.
     ///
     /// Members of an open cluster take precedence over all others.
     pub(crate) fn newest(&self) -> Option<&Core> {
-        newest(&self.nodes)
+        let cores = self.iter().filter_map(SimNode::core);
+        cores.max_by_key(|core| (is_open(core), core.machine().applied().0))
     }
 
-    /// Returns the machine that has the data of a member and can run it.
-    pub(crate) fn machine_of(&self, id: NodeId) -> Option<&SimNode> {
-        self.nodes
-            .iter()
-            .find(|node| node.member == id && node.can_run() && !self.lost.contains(&id))
+    /// Returns the machine id and the core of each running node that was not permanently removed.
+    pub(crate) fn running_members(&self) -> impl Iterator<Item = (NodeId, &Core)> {
+        let members = self.newest().map(|core| core.machine().members());
+        let is_member = move |node: &&SimNode| {
+            members.is_none_or(|list| !list.is_removed(node.member) || list.may_return(node.member))
+        };
+        self.iter().filter(is_member).filter_map(|node| Some((node.id, node.core()?)))
     }
 
     /// Returns whether the voters that still have their data and are able to run form a quorum.
@@ -128,51 +276,56 @@ impl World {
 
     /// Works like [`has_quorum`](Self::has_quorum), but only for machines that `filter` selects.
     pub(crate) fn has_quorum_of(&self, filter: impl Fn(&SimNode) -> bool) -> bool {
-        let Some(conf) = self.newest().map(|core| core.machine().conf()) else {
-            return false;
-        };
-        conf.is_quorum(|id| self.machine_of(id).is_some_and(&filter))
+        let Some(newest) = self.newest() else { return false };
+        newest.machine().conf().is_quorum(|id| self.machine_of(id).is_some_and(&filter))
     }
 
     /// Returns whether any process is down and can be restarted.
     pub(crate) fn is_any_down(&self) -> bool {
-        self.nodes.iter().any(|node| matches!(node.state, ProcessState::Down))
+        self.iter().any(SimNode::is_down)
     }
 
-    /// Returns whether the cluster is stable.
+    #[cfg(feature = "selftest")]
+    pub(crate) fn has_full_disk(&self) -> bool {
+        self.iter().filter_map(SimNode::running).any(|running| running.is_disk_full)
+    }
+
+    /// Returns whether any machine has had a fault that explains why a value cannot be read.
+    pub(crate) fn may_fail_reads(&self) -> bool {
+        self.iter().any(|node| node.may_fail_reads)
+    }
+
+    /// Returns whether the running members have converged, or cannot because they have no quorum.
     ///
-    /// In a stable cluster, all nodes that can open are up, have their final roles and have applied
-    /// the same entries. The cluster also has a leader and no pending membership change. If no
-    /// quorum is possible, the members only need to be up and not paused or stalled.
-    pub(crate) fn is_settled(&self) -> bool {
-        if self.is_any_down() || !self.is_unblocked() {
-            return false;
-        }
+    /// Converged members have their final roles and have applied the same entries. Their cluster
+    /// also has a leader and no pending membership change.
+    pub(super) fn have_converged(&self) -> bool {
         let Some(newest) = self.newest().map(Core::machine) else { return true };
-        let up = || running_members(&self.nodes).map(|(_, it)| it);
         let applied = newest.applied().0;
+        let cores = || self.running_members().map(|(_, core)| core);
         let is_current = |core: &Core| {
             let status = core.status();
-            (status.last_index, status.state) == (applied, MemberState::Active)
+            status.raft.last_index == applied && status.state == MemberState::Active
         };
-        let is_stable = up().all(|it| it.machine().applied().0 == applied && has_final_role(it))
-            && up().all(is_current)
-            && up().any(|core| core.status().role == RaftRole::Leader)
+        let is_stable = cores()
+            .all(|core| core.machine().applied().0 == applied && has_final_role(core))
+            && cores().all(is_current)
+            && cores().any(|core| core.role() == RaftRole::Leader)
             && newest.members().pending().is_none();
         is_stable || !self.has_quorum()
     }
 }
 
-fn newest(nodes: &[SimNode]) -> Option<&Core> {
-    let replicas = nodes.iter().filter_map(SimNode::core);
-    replicas.max_by_key(|core| (is_open(core), core.machine().applied().0))
+impl Deref for Machines {
+    type Target = [SimNode];
+
+    fn deref(&self) -> &[SimNode] {
+        &self.nodes
+    }
 }
 
-/// Returns the machine id and replica of each running node that was not permanently removed.
-pub(crate) fn running_members(nodes: &[SimNode]) -> impl Iterator<Item = (NodeId, &Core)> {
-    let members = newest(nodes).map(|core| core.machine().members());
-    let is_member = move |node: &&SimNode| {
-        members.is_none_or(|it| !it.is_removed(node.member) || it.may_return(node.member))
-    };
-    nodes.iter().filter(is_member).filter_map(|node| Some((node.id, node.core()?)))
+impl DerefMut for Machines {
+    fn deref_mut(&mut self) -> &mut [SimNode] {
+        &mut self.nodes
+    }
 }

@@ -13,15 +13,17 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 
-use super::World;
+use super::context::Context;
+use super::delivery::DeliveryHandler;
+use super::machines::Machines;
 use crate::checker::is_open;
 use crate::network::named_ends;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use quorate::internals::{
     Answer, BootId, ClusterView, Contact, Core, Envelope, EnvelopeAddress, EnvelopeBody, Hello,
-    HelloReply, JoinRequest, NEXT_RELEASE, NodeReport, Probe, SearchMessage, TRIAL_FORMAT, Verdict,
-    ViewMember, checksum,
+    HelloReply, JoinRequest, MemberIdentity, NEXT_RELEASE, NodeReport, Probe, SearchMessage,
+    TRIAL_FORMAT, Verdict, ViewMember, checksum,
 };
 use quorate::{Incarnation, Index, NodeId, Term};
 
@@ -49,6 +51,83 @@ pub(crate) struct Stranger {
 impl Stranger {
     pub(crate) fn new(rng: SimRng, rate: u32) -> Self {
         Self { rng, rate, delivered: BTreeMap::new(), searches: [0; 2] }
+    }
+
+    /// Sometimes attacks the sender and the receiver of an envelope.
+    pub(super) fn attack(
+        &mut self,
+        cx: &mut Context,
+        machines: &mut Machines,
+        from: usize,
+        to: usize,
+        envelope: &Bytes,
+    ) {
+        if !self.rng.chance(self.rate) {
+            return;
+        }
+        for position in [from, to] {
+            if let Some(victim) = machines[position].core()
+                && let Some(newest) = machines.newest()
+                && let Some((id, hello)) = self.forge_hello(victim, newest)
+            {
+                self.send(cx, machines, id, position, hello);
+            }
+        }
+
+        // Do not copy hellos: they contain the secrets, which the stranger must not learn.
+        let is_hello = envelope.get(1) == Some(&EnvelopeBody::Hello(Box::default()).kind());
+        if !is_hello {
+            // Send copies with the sender ids 1 and 4. The receiver may already know id 1 from the
+            // stranger's hellos, which never use id 4.
+            for id in [1, 4].map(NodeId::new) {
+                if let Some(copy) = with_sender(envelope, id) {
+                    self.send(cx, machines, id, to, copy);
+                }
+            }
+        }
+
+        for position in [from, to] {
+            if !machines[position].settings.autopilot
+                && let Some(newest) = machines.newest()
+                && let Some((contact, probe)) = self.forge_probe(newest)
+            {
+                DeliveryHandler { cx, machines }.deliver_search(contact, position, Box::new(probe));
+            }
+        }
+    }
+
+    /// Answers a message of the machine `from`, if the message is a probe.
+    pub(super) fn answer_probe(
+        &mut self,
+        cx: &mut Context,
+        machines: &mut Machines,
+        from: usize,
+        message: &SearchMessage,
+    ) {
+        let SearchMessage::Probe(probe) = message else { return };
+        if !machines[from].settings.autopilot
+            && let Some(victim) = machines[from].core()
+            && let Some(newest) = machines.newest()
+            && let Some((contact, answer)) = self.forge_answer(probe, victim, newest)
+        {
+            DeliveryHandler { cx, machines }.deliver_search(contact, from, Box::new(answer));
+        }
+    }
+
+    /// Sends a forged envelope, and counts it if the receiver's transport accepts it.
+    fn send(
+        &mut self,
+        cx: &mut Context,
+        machines: &mut Machines,
+        id: NodeId,
+        to: usize,
+        envelope: Bytes,
+    ) {
+        let kind = envelope.get(1).copied().unwrap_or_default();
+        let mut deliveries = DeliveryHandler { cx, machines };
+        if deliveries.deliver_from_stranger(id, to, envelope) {
+            *self.delivered.entry(kind).or_default() += 1;
+        }
     }
 
     /// Forges a hello for `victim`, and returns the sender's id and the hello. `newest` provides
@@ -104,7 +183,11 @@ impl Stranger {
             cluster: newest.address().cluster,
             is_open: true,
             leader: Some(STRANGER_NAME.to_owned()),
-            member: imitated.incarnation.map(|it| (imitated.id, (it, imitated.boot))),
+            member: imitated.incarnation.map(|incarnation| MemberIdentity {
+                node: imitated.id,
+                incarnation,
+                boot: imitated.boot,
+            }),
         };
         Some((Contact { name: name.to_owned(), address: STRANGER_NAME.to_owned() }, report))
     }
@@ -113,7 +196,7 @@ impl Stranger {
     fn forge_probe(&mut self, newest: &Core) -> Option<(Contact, SearchMessage)> {
         let (contact, sender) = self.forge_report(newest)?;
         let (id, incarnation) = match sender.member.filter(|_| self.rng.chance(300_000)) {
-            Some((id, (incarnation, _))) => (id, incarnation),
+            Some(member) => (member.node, member.incarnation),
             None => (NodeId::new(1), Incarnation::new(1)),
         };
         let join = JoinRequest { formats: NEXT_RELEASE, cluster: sender.cluster, id, incarnation };
@@ -155,12 +238,10 @@ impl Stranger {
 }
 
 fn view_entry(id: NodeId, incarnation: Incarnation) -> ViewMember {
-    let name = STRANGER_NAME.to_owned();
-    let address = STRANGER_NAME.to_owned();
     ViewMember {
         id,
-        name,
-        address,
+        name: STRANGER_NAME.to_owned(),
+        address: STRANGER_NAME.to_owned(),
         incarnation: Some(incarnation),
         is_voter: true,
         has_predecessor: false,
@@ -201,91 +282,46 @@ fn with_sender(envelope: &Bytes, sender: NodeId) -> Option<Bytes> {
     Some(copy.freeze())
 }
 
-impl World {
-    /// Lets the stranger, if there is one, attack the sender and the receiver of an envelope.
-    pub(crate) fn attack(&mut self, from: usize, to: usize, envelope: &Bytes) {
-        let Some(mut stranger) = self.stranger.take() else { return };
-        if stranger.rng.chance(stranger.rate) {
-            // Do not copy hellos: they contain the secrets, which the stranger must not learn.
-            let is_hello = envelope.get(1) == Some(&EnvelopeBody::Hello(Box::default()).kind());
-            // Send copies with the sender ids 1 and 4. The receiver may already know id 1 from the
-            // stranger's hellos, which never use id 4.
-            let ids = [1, 4].map(NodeId::new).into_iter().filter(|_| !is_hello);
-            let copies = ids.map(|id| Some((to, (id, with_sender(envelope, id)?))));
-            let hellos = [from, to].map(|position| {
-                let victim = self.nodes.get(position).and_then(SimNode::core)?;
-                Some((position, stranger.forge_hello(victim, self.newest()?)?))
-            });
-            for (position, (id, forged)) in hellos.into_iter().chain(copies).flatten() {
-                let kind = forged.get(1).copied().unwrap_or_default();
-                if self.deliver_from_stranger(id, position, forged) {
-                    *stranger.delivered.entry(kind).or_default() += 1;
-                }
-            }
-            for position in [from, to] {
-                if !self.nodes[position].settings.autopilot
-                    && let Some((contact, probe)) =
-                        self.newest().and_then(|newest| stranger.forge_probe(newest))
-                {
-                    self.deliver_search(contact, position, Box::new(probe));
-                }
-            }
-        }
-        self.stranger = Some(stranger);
-    }
-
-    /// Lets the stranger, if there is one, answer a probe.
-    pub(crate) fn attack_search(&mut self, from: usize, message: &SearchMessage) {
-        let Some(mut stranger) = self.stranger.take() else { return };
-        let node = &self.nodes[from];
-        if let (SearchMessage::Probe(probe), false) = (message, node.settings.autopilot)
-            && let Some((victim, newest)) = node.core().zip(self.newest())
-            && let Some((contact, answer)) = stranger.forge_answer(probe, victim, newest)
-        {
-            self.deliver_search(contact, from, Box::new(answer));
-        }
-        self.stranger = Some(stranger);
-    }
-
-    /// Checks that a search message sent to the stranger is an answer that reveals no member.
-    pub(crate) fn check_search_disclosure(&mut self, from: usize, message: &SearchMessage) {
-        let is_bare = |it: &Answer| it.view.is_none() && it.sender.member.is_none();
-        if !self.nodes[from].settings.autopilot
-            && !matches!(message, SearchMessage::Answer(answer) if is_bare(answer))
-        {
-            let name = self.name(from);
-            self.fail(format!("{name}: invariant 12: a stranger receives {message:?}"));
-        }
-    }
-
+impl DeliveryHandler<'_> {
     /// Delivers an envelope from the stranger, unless the transport maps `id` to another address.
+    ///
+    /// Returns whether the transport has accepted the envelope.
     pub(crate) fn deliver_from_stranger(&mut self, id: NodeId, to: usize, envelope: Bytes) -> bool {
-        let Some(running) = self.nodes.get(to).and_then(SimNode::running) else { return false };
+        let Some(running) = self.machines.running(to) else { return false };
         // A transport accepts no connection before it has the list of peers.
         let peers = &running.queues.peers;
         let is_accepted =
-            !peers.is_empty() && peers.get(&id).is_none_or(|at| **at == *STRANGER_NAME);
+            !peers.is_empty() && peers.get(&id).is_none_or(|address| **address == *STRANGER_NAME);
         if is_accepted {
             self.deliver(id, to, envelope);
         }
         is_accepted
     }
+}
 
-    /// Checks that an envelope to the stranger is a hello without an incarnation, a boot or a view.
-    pub(crate) fn check_disclosure(&mut self, from: usize, envelope: Bytes) {
-        let Some(sender) = self.nodes.get(from).and_then(SimNode::core).map(Core::address) else {
-            return;
-        };
-        let [from_id, node] = named_ends(&envelope);
-        let opened = Envelope::open(&EnvelopeAddress { node, ..*sender }, from_id, envelope);
-        let Ok(mut opened) = opened else { return };
-        let body = opened.take_body();
-        let is_bare =
-            |it: &Hello| it.boot == BootId::default() && it.view == ClusterView::default();
-        if opened.from_incarnation != Incarnation::default()
-            || !matches!(&body, Ok(EnvelopeBody::Hello(hello)) if is_bare(hello))
-        {
-            self.fail(format!("{}: invariant 12: a stranger receives {body:?}", self.name(from)));
-        }
+/// Checks that a search message sent to the stranger is an answer that reveals no member.
+pub(super) fn check_search_disclosure(cx: &mut Context, sender: &SimNode, message: &SearchMessage) {
+    let is_bare = |answer: &Answer| answer.view.is_none() && answer.sender.member.is_none();
+    if !sender.settings.autopilot
+        && !matches!(message, SearchMessage::Answer(answer) if is_bare(answer))
+    {
+        cx.fail(format!("{}: invariant 12: a stranger receives {message:?}", sender.name));
+    }
+}
+
+/// Checks that an envelope to the stranger is a hello without an incarnation, a boot or a view.
+pub(super) fn check_disclosure(cx: &mut Context, sender: &SimNode, envelope: Bytes) {
+    let Some(address) = sender.core().map(Core::address) else { return };
+    let [from, node] = named_ends(&envelope);
+    let opened = Envelope::open(&EnvelopeAddress { node, ..*address }, from, envelope);
+    let Ok(mut opened) = opened else { return };
+
+    let body = opened.take_body();
+    let is_bare =
+        |hello: &Hello| hello.boot == BootId::default() && hello.view == ClusterView::default();
+    if opened.from_incarnation != Incarnation::default()
+        || !matches!(&body, Ok(EnvelopeBody::Hello(hello)) if is_bare(hello))
+    {
+        cx.fail(format!("{}: invariant 12: a stranger receives {body:?}", sender.name));
     }
 }

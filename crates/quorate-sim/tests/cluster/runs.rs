@@ -7,7 +7,7 @@
     reason = "a test may panic, and starts a process whose output it reads"
 )]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::process::Command;
@@ -94,8 +94,9 @@ fn clients_with_every_profile() {
 #[test]
 fn upgrades_with_every_profile() {
     let mut paths = BTreeMap::new();
-    for (profile, first) in Profile::ALL.into_iter().zip((0..).map(|nth| nth * UPGRADE_SEEDS)) {
-        // The first seed has holders of locks, and the others do not.
+    for (nth, profile) in (0..).zip(Profile::ALL) {
+        // Each profile has its own seeds. Only in the first of them do the clients hold locks.
+        let first = nth * UPGRADE_SEEDS;
         for seed in first..first + repetitions(UPGRADE_SEEDS).max(2) {
             let run = Run::new(Seed::new(seed)).profile(profile).calls(CALLS).clients().upgrades();
             let run = if seed == first { run.holders() } else { run };
@@ -159,7 +160,7 @@ fn print_traces() {
 fn a_process_has_one_pending_call() {
     for seed in 0..5 {
         let report = Run::new(Seed::new(seed)).calls(300).history().run().unwrap();
-        let mut pending = BTreeMap::new();
+        let mut pending = BTreeSet::new();
         let mut last = 0_u64;
         for (index, line) in report.history.lines().enumerate() {
             let field = |name: &str| {
@@ -173,9 +174,10 @@ fn a_process_has_one_pending_call() {
             let process = field(":process ");
             let kind = field(":type :");
             let is_allowed = match kind.as_str() {
-                "invoke" => pending.insert(process, ()).is_none(),
-                "info" => pending.contains_key(&process),
-                _ => pending.remove(&process).is_some(),
+                "invoke" => pending.insert(process),
+                // The process stays pending, so that it can never make another call.
+                "info" => pending.contains(&process),
+                _ => pending.remove(&process),
             };
             assert!(is_allowed, "seed {seed}: {line}");
         }

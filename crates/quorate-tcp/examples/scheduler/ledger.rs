@@ -132,12 +132,12 @@ impl WorkLedger {
     /// Compares the ledger with the store. Returns the first violation.
     pub(crate) fn check(&self, data: &FinalData) -> Result<(), String> {
         let writes = || data.results.iter().chain(&data.log);
-        if let Some(twice) = writes().find(|it| it.version != 1) {
+        if let Some(twice) = writes().find(|write| write.version != 1) {
             return Err(format!("written more than once: {twice:?}"));
         }
         check_shards(&data.log)?;
         let stored: BTreeMap<_, _> =
-            writes().map(|it| ((&it.key, it.token), it.revision)).collect();
+            writes().map(|write| ((&write.key, write.token), write.revision)).collect();
         for ((key, token), outcome) in &self.reports {
             let found = stored.get(&(key, *token)).copied();
             if !outcome.agrees_with(found) {
@@ -184,7 +184,7 @@ impl WorkLedger {
 
     /// Returns the number of the writes with this outcome.
     pub(crate) fn count(&self, outcome: ReportedOutcome) -> usize {
-        self.reports.values().filter(|it| **it == outcome).count()
+        self.reports.values().filter(|reported| **reported == outcome).count()
     }
 }
 
@@ -262,7 +262,7 @@ mod tests {
             (|_, data| data.log.push(stored("log/0/d", 8, "old", 13)), "an older owner"),
             (|_, data| data.log.push(stored("log/0/d", 9, "old", 13)), "two owners"),
             (|_, data| data.log.insert(0, stored("log/0/late", 8, "old", 9)), "as NotApplied"),
-            (|_, data| drop(data.log.remove(0)), "but is at None"),
+            (|_, data| _ = data.log.remove(0), "but is at None"),
             (|ledger, _| ledger.watched.reverse(), "the watcher"),
             (|_, data| data.dead.extend([("hanging".into(), 1)]), "after 1 attempts"),
             (|_, data| data.dead.extend([("flaky".into(), ATTEMPTS)]), "and a dead letter"),

@@ -55,18 +55,26 @@ pub(crate) struct SchedulerRound {
     leader: usize,
     follower: usize,
     worker: usize,
-    /// Whether each member that has answered is ready, and whether it is the leader.
-    states: BTreeMap<usize, [bool; 2]>,
+    /// The state of each replica that has answered, by slot.
+    states: BTreeMap<usize, ReportedState>,
     /// The slot of the last writer of each shard, for the writes since `event_at`.
     writers: BTreeMap<String, usize>,
     event_at: Instant,
-    client: Option<(Store, Watcher)>,
+    /// The client of this process, and its watcher of the results. Both are set in `start`.
+    store: Option<Store>,
+    watcher: Option<Watcher>,
     producer: Option<JobProducer>,
     /// The addresses of the members, and of their ports for clients.
     seeds: Vec<String>,
     client_addresses: Vec<String>,
     /// The authorities of the members and of the clients.
     authorities: [TestAuthority; 2],
+}
+
+#[derive(Debug)]
+struct ReportedState {
+    is_ready: bool,
+    is_leader: bool,
 }
 
 impl SchedulerRound {
@@ -84,7 +92,8 @@ impl SchedulerRound {
             states: BTreeMap::new(),
             writers: BTreeMap::new(),
             event_at: Instant::now(),
-            client: None,
+            store: None,
+            watcher: None,
             producer: None,
             seeds: REPLICAS.map(|_| reserve_address()).collect(),
             client_addresses: REPLICAS.map(|_| reserve_address()).collect(),
@@ -101,7 +110,8 @@ impl SchedulerRound {
         let store = connect.wait().expect("cannot connect");
         let watch = store.watch(KeyRange::prefix("results/")).from_revision(Revision::new(1));
         round.producer = Some(JobProducer::start(store.clone()));
-        round.client = Some((store, watch.start().expect("cannot watch")));
+        round.watcher = Some(watch.start().expect("cannot watch"));
+        round.store = Some(store);
         WORKERS.for_each(|slot| round.start_process(slot));
         round.recover(None);
         round
@@ -113,7 +123,9 @@ impl SchedulerRound {
         let store = self.store();
         store.schedules().pause("tick").wait_timeout(TIMEOUT).expect("cannot pause the schedule");
         let queue = jobs(&store);
-        self.run_until("an empty queue", |_| queue.counts().wait().is_ok_and(|it| it.is_empty()));
+        self.run_until("an empty queue", |_| {
+            queue.counts().wait().is_ok_and(|counts| counts.is_empty())
+        });
         WORKERS.for_each(|slot| self.processes.kill(&name_of(slot)));
         // All reports precede the reads below, which therefore contain their writes.
         while self.step() {}
@@ -141,10 +153,12 @@ impl SchedulerRound {
         loop {
             self.states.clear();
             REPLICAS.for_each(|slot| self.process(slot).send_line("state"));
-            self.run_until("the states of the members", |it| it.states.len() == REPLICAS.len());
-            let leaders: Vec<_> = REPLICAS.filter(|slot| self.states[slot][1]).collect();
+            self.run_until("the states of the members", |round| {
+                round.states.len() == REPLICAS.len()
+            });
+            let leaders: Vec<_> = REPLICAS.filter(|slot| self.states[slot].is_leader).collect();
             if let [leader] = leaders[..]
-                && self.states.values().all(|[is_ready, _]| *is_ready)
+                && self.states.values().all(|state| state.is_ready)
             {
                 self.leader = leader;
                 self.follower = (leader + self.rng.usize(1..REPLICAS.len())) % REPLICAS.len();
@@ -173,7 +187,7 @@ impl SchedulerRound {
         recovery
     }
 
-    /// When a worker continues, its tasks try to write to shards that have new owners.
+    /// Suspends a process. When a worker resumes, it tries to write to shards with new owners.
     fn pause(&mut self, slot: usize) -> Duration {
         self.process(slot).signal(ProcessSignal::Suspend);
         let recovery = self.recover(Some(slot));
@@ -227,14 +241,14 @@ impl SchedulerRound {
 
     /// Reads the watcher, and handles an event of a process. Returns false if none arrives soon.
     fn step(&mut self) -> bool {
-        if let Some((_, watcher)) = &mut self.client {
+        if let Some(watcher) = &mut self.watcher {
             while let Some(batch) = watcher.try_next().expect("the watcher has ended") {
                 let results = batch.events().iter().map(|event| StoredWrite::parse(event.kv()));
                 self.ledger.watched.extend(results.map(|result| (result, Instant::now())));
             }
         }
         let Some(output) = self.processes.next_output(POLL_INTERVAL) else { return false };
-        let slot = REPLICAS.chain(WORKERS).find(|it| name_of(*it) == output.name).unwrap();
+        let slot = REPLICAS.chain(WORKERS).find(|slot| name_of(*slot) == output.name).unwrap();
         let is_running = self.processes.process_number(&output.name) == Some(output.process_number);
         match &output.line {
             Some(line) => self.handle_line(slot, is_running && output.at > self.event_at, line),
@@ -257,11 +271,16 @@ impl SchedulerRound {
                 assert_eq!(earlier, None, "two workers have the same token: {line}");
                 if let (Some(shard), ReportedOutcome::Committed { .. }) = (shard_of(key), outcome) {
                     self.owners.insert((shard.to_owned(), token));
-                    self.writers.extend(is_recent.then(|| (shard.to_owned(), slot)));
+                    if is_recent {
+                        self.writers.insert(shard.to_owned(), slot);
+                    }
                 }
             }
             ["state", is_ready, is_leader] => {
-                self.states.insert(slot, [is_ready, is_leader].map(|text| text == "true"));
+                self.states.insert(
+                    slot,
+                    ReportedState { is_ready: is_ready == "true", is_leader: is_leader == "true" },
+                );
             }
             _ => panic!("invalid line of {}: {line:?}", name_of(slot)),
         }
@@ -272,9 +291,9 @@ impl SchedulerRound {
         let dirs = self.authorities.each_ref().map(TestAuthority::dir);
         if REPLICAS.contains(&slot) {
             let seeds = &self.seeds;
-            let election_ms = self.election_timeout;
+            let election_ms = self.election_timeout.as_millis();
             command.args(["replica", &name_of(slot), &seeds[slot], &self.client_addresses[slot]]);
-            command.arg(seeds.join(",")).args(dirs).arg(election_ms.as_millis().to_string());
+            command.arg(seeds.join(",")).args(dirs).arg(election_ms.to_string());
         } else {
             command.args(["worker", &name_of(slot), &self.client_addresses.join(",")]).args(dirs);
         }
@@ -282,7 +301,7 @@ impl SchedulerRound {
     }
 
     fn store(&self) -> Store {
-        self.client.as_ref().expect("the round has started").0.clone()
+        self.store.clone().expect("the round has started")
     }
 
     fn process(&mut self, slot: usize) -> &mut TestProcess {
@@ -308,7 +327,7 @@ fn read_final_data(store: &Store) -> quorate::Result<FinalData> {
         dead.extend(page.iter().map(|job| (job.id.clone(), job.failures)));
         page = queue.list(JobState::Dead).after(&last.id).wait()?;
     }
-    let last_tick = store.schedules().get("tick").wait()?.and_then(|it| it.last_job);
+    let last_tick = store.schedules().get("tick").wait()?.and_then(|schedule| schedule.last_job);
     let last_tick = last_tick.expect("the schedule has enqueued no job");
     Ok(FinalData { results: read("results/")?, log: read("log/")?, dead, last_tick })
 }

@@ -59,7 +59,7 @@ async fn run_job(job: Job<Chore>) -> Result<()> {
     }
     let key = format!("results/{}", job.id());
     let acked = job.ack().then(Op::put(&key, format!("{} {}", job.token(), job.attempt()))).await;
-    Ok(report(&key, job.token(), acked.map(|it| it.header))?)
+    Ok(report(&key, job.token(), acked.map(|response| response.header))?)
 }
 
 /// Appends to the log of a shard, with writes that commit only while this worker owns the shard.
@@ -68,7 +68,7 @@ async fn run_shard(shard: Shard, owner: String) -> Result<()> {
         sleep(SECOND / 5).await;
         let key = format!("log/{}/{}-{}", shard.index(), shard.token(), unique_number());
         let written = shard.store().put(&key, format!("{} {owner}", shard.token())).await;
-        report(&key, shard.token(), written.map(|it| it.header))?;
+        report(&key, shard.token(), written.map(|response| response.header))?;
     }
     Ok(())
 }

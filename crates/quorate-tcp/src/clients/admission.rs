@@ -26,8 +26,16 @@ pub struct ClientAdmission {
 struct AdmissionTable {
     max_connections: usize,
     count: usize,
-    /// The number of connections of each name, which is never 0, and a sender that closes them.
-    names: BTreeMap<String, (usize, watch::Sender<()>)>,
+    /// The names that have at least one connection.
+    names: BTreeMap<String, NameConnections>,
+}
+
+/// The connections of the clients with one name.
+#[derive(Clone, Debug, Default)]
+struct NameConnections {
+    count: usize,
+    /// A notification closes all these connections.
+    closing: watch::Sender<()>,
 }
 
 impl ClientAdmission {
@@ -58,10 +66,11 @@ impl ClientAdmission {
     /// Fails with the reason if there is no room.
     pub fn admit<'a>(&'a self, name: &'a str) -> Result<AdmittedClient<'a>, String> {
         let mut table = self.table.lock();
-        // With the handshakes, this leaves a quarter for the log, the members and the application.
+        // Clients get half of the open files, and handshakes a quarter. The rest is for the log,
+        // the members and the application.
         let limit = table.max_connections.min(self.open_files / 2);
         let free = limit.saturating_sub(table.count);
-        let own = table.names.get(name).map_or(0, |it| it.0);
+        let own = table.names.get(name).map_or(0, |connections| connections.count);
         if free == 0 || own > (free - 1).saturating_mul(CONNECTIONS_PER_FREE) {
             let whose = if free == 0 { "clients".to_owned() } else { format!("{name:?}") };
             let remedy =
@@ -71,7 +80,7 @@ impl ClientAdmission {
             ));
         }
         table.count += 1;
-        let (count, closing) = table.names.entry(name.to_owned()).or_default();
+        let NameConnections { count, closing } = table.names.entry(name.to_owned()).or_default();
         *count += 1;
         Ok(AdmittedClient { admission: self, name, closing: closing.subscribe() })
     }
@@ -80,8 +89,10 @@ impl ClientAdmission {
     pub(super) fn close(&self, mut is_selected: impl FnMut(&str) -> bool) {
         // The function belongs to the application, so it runs without the lock.
         let names = self.table.lock().names.clone();
-        for (_, (_, closing)) in names.iter().filter(|(name, _)| is_selected(name)) {
-            closing.send_replace(());
+        for (name, connections) in &names {
+            if is_selected(name) {
+                connections.closing.send_replace(());
+            }
         }
     }
 
@@ -115,8 +126,10 @@ impl Drop for AdmittedClient<'_> {
         let mut table = self.admission.table.lock();
         table.count -= 1;
         match table.names.get_mut(self.name) {
-            Some((count, _)) if *count > 1 => *count -= 1,
-            _ => drop(table.names.remove(self.name)),
+            Some(connections) if connections.count > 1 => connections.count -= 1,
+            _ => {
+                table.names.remove(self.name);
+            }
         }
     }
 }

@@ -119,7 +119,7 @@ pub fn administer(
     nodes.sort_unstable();
     nodes.dedup_by_key(|(address, _)| *address);
     let admin = |(address, host)| {
-        let fixed = Some((address, host));
+        let fixed = Some(FixedTarget { address, host });
         let runtime = all.dialer.runtime.clone();
         let dialer = ClientDialer { resolvers: Vec::new(), fixed, tls: tls.cloned(), runtime };
         (address, Admin::new(TcpConnector { _certificates: None, dialer: Arc::new(dialer) }))
@@ -177,7 +177,9 @@ struct TcpConnector {
 impl TcpConnector {
     fn new(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Option<Tls>) -> quorate::Result<Self> {
         let invalid = |error: io::Error| Error::new(ErrorKind::Config, error.to_string());
-        tls.iter().try_for_each(|tls| tls.0.check_client()).map_err(invalid)?;
+        if let Some(tls) = &tls {
+            tls.0.check_client().map_err(invalid)?;
+        }
         let runtime = ChosenRuntime::shared().map_err(|error| {
             Error::new(ErrorKind::Io, format!("cannot start the threads of the client: {error}"))
         })?;
@@ -223,25 +225,38 @@ fn shared_resolver(host: &str, runtime: &Handle) -> Arc<HostResolver> {
     let mut all = RESOLVERS.lock();
     all.retain(|(_, resolver)| resolver.strong_count() > 0);
     let own = all.iter().filter(|(id, _)| *id == runtime.id());
-    let found = own.filter_map(|(_, it)| it.upgrade()).find(|it| it.host() == host);
-    found.unwrap_or_else(|| {
-        let resolver = Arc::new(HostResolver::new(host));
-        all.push((runtime.id(), Arc::downgrade(&resolver)));
-        resolver
-    })
+    let found =
+        own.filter_map(|(_, resolver)| resolver.upgrade()).find(|resolver| resolver.host() == host);
+    if let Some(resolver) = found {
+        return resolver;
+    }
+    let resolver = Arc::new(HostResolver::new(host));
+    all.push((runtime.id(), Arc::downgrade(&resolver)));
+    resolver
 }
 
 /// What all links of a client share.
 struct ClientDialer {
-    /// One for each seed.
+    /// The resolver of each seed.
     resolvers: Vec<Arc<HostResolver>>,
-    /// The only address to connect to, and the name of its host.
-    fixed: Option<(SocketAddr, String)>,
+    /// The only address to connect to. It replaces the seeds for an [`Admin`].
+    fixed: Option<FixedTarget>,
     tls: Option<Tls>,
     runtime: ChosenRuntime,
 }
 
-type MemberConnection = (SocketAddr, Box<dyn Connection>, Option<PeerCertificate>);
+struct FixedTarget {
+    address: SocketAddr,
+    /// The name that has resolved to `address`, for the TLS handshake.
+    host: String,
+}
+
+/// An open connection to a member.
+struct MemberConnection {
+    address: SocketAddr,
+    connection: Box<dyn Connection>,
+    certificate: Option<PeerCertificate>,
+}
 
 impl ClientDialer {
     /// Connects to a member, and runs the link until it ends.
@@ -250,9 +265,12 @@ impl ClientDialer {
             dialed = Box::pin(self.dial(link.position())) => dialed,
             () = poll_fn(|context| link.poll_closed(context)) => return,
         };
-        let (address, mut connection, certificate) = match dialed {
+        let MemberConnection { address, mut connection, certificate } = match dialed {
             Ok(dialed) => dialed,
-            Err(error) => return fail_link(link, error, |error| error.to_string()),
+            Err(error) => {
+                fail_link(link, error, |error| error.to_string());
+                return;
+            }
         };
         let describe = |error: io::Error| match &self.tls {
             Some(tls) => format!("connection to {address}: {}", tls.0.explain(error)),
@@ -264,22 +282,29 @@ impl ClientDialer {
     async fn dial(&self, position: usize) -> io::Result<MemberConnection> {
         let (address, host) = self.choose_address(position).await?;
         let socket = connect_socket(address).await?;
-        let Some(Tls(tls)) = &self.tls else { return Ok((address, Box::new(socket), None)) };
+        let Some(Tls(tls)) = &self.tls else {
+            return Ok(MemberConnection {
+                address,
+                connection: Box::new(socket),
+                certificate: None,
+            });
+        };
         let target = SocketTarget::Tcp(address);
         let handshake = tls.connect_to_any(host, socket);
         let (stream, certificate) = run_step("TLS handshake with", &target, handshake).await?;
-        Ok((address, Box::new(stream), certificate))
+        Ok(MemberConnection { address, connection: Box::new(stream), certificate })
     }
 
     /// Resolves the seeds, and returns the address at a position and the host of its seed.
     async fn choose_address(&self, position: usize) -> io::Result<(SocketAddr, &str)> {
-        if let Some((address, host)) = &self.fixed {
+        if let Some(FixedTarget { address, host }) = &self.fixed {
             return Ok((*address, host));
         }
         if self.resolvers.iter().all(|resolver| resolver.known_addresses().is_empty()) {
             join_all(self.resolvers.iter().map(|resolver| resolver.resolve())).await;
         } else {
-            // The wait for a dead name server can outlast the link, so no attempt would connect.
+            // Resolve in the background. The wait for a dead name server can take longer than the
+            // link lasts, and then no attempt would ever connect.
             for resolver in self.resolvers.iter().map(Arc::clone) {
                 self.runtime.handle.spawn(async move { resolver.resolve().await });
             }
@@ -289,13 +314,15 @@ impl ClientDialer {
             let host = parts(resolver.host()).next().map_or("", AddressPart::host);
             all.extend(resolver.known_addresses().into_iter().map(|address| (address, host)));
         }
-        // A name server changes the order of its answers.
+        // Sorting keeps the positions stable, although a name server reorders its answers.
         all.sort_unstable();
         all.dedup_by_key(|(address, _)| *address);
-        position.checked_rem(all.len()).map(|position| all[position]).ok_or_else(|| {
-            let reasons: Vec<_> = self.resolvers.iter().map(|it| it.describe_failure()).collect();
-            io::Error::other(reasons.join("; "))
-        })
+        if all.is_empty() {
+            let reasons: Vec<_> =
+                self.resolvers.iter().map(|resolver| resolver.describe_failure()).collect();
+            return Err(io::Error::other(reasons.join("; ")));
+        }
+        Ok(all[position % all.len()])
     }
 }
 

@@ -1,8 +1,8 @@
 //! Orders the computations of TLS handshakes, and limits their threads.
 //!
 //! All clients of a member that has failed connect at once. Their handshakes must leave threads for
-//! the heartbeats and for the connected clients. Those that have begun must also end first: if all
-//! advanced together, all could miss the time limit of their clients.
+//! the heartbeats and for the connected clients. A handshake that has begun must also take
+//! precedence over new ones: if all advanced together, all could miss their time limits.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -41,9 +41,13 @@ impl HandshakeTurn<'_> {
         let mut handshake = pin!(handshake);
         let mut thread = pin!(threads.acquire());
         poll_fn(|context| {
-            let _permits = (ready!(thread.as_mut().poll(context)), turn.take());
+            let thread_permit = ready!(thread.as_mut().poll(context));
+            let turn_permit = turn.take();
             thread.set(threads.acquire());
-            handshake.as_mut().poll(context)
+            let result = handshake.as_mut().poll(context);
+            drop(thread_permit);
+            drop(turn_permit);
+            result
         })
         .await
     }

@@ -95,7 +95,8 @@ pub fn serve_clients_without_tls(
 #[must_use = "if unused, the port is closed immediately"]
 pub struct ClientListener {
     pub(crate) port: Arc<ClientPort>,
-    /// The sockets are closed first, the last metrics show that, and then the runtime ends.
+    /// The order of the drops matters: the first task closes the sockets, the last task publishes
+    /// the final metrics, and then the runtime ends.
     _tasks: Vec<ScopedTask>,
     _runtime: ChosenRuntime,
 }
@@ -119,7 +120,9 @@ impl ClientListener {
         let accept = Arc::clone(&port).accept(listener, node.halted());
         let mut tasks = vec![ScopedTask::spawn(&handle, accept)];
         let monitor = tls.map(|tls| async { match tls.monitor().await {} });
-        tasks.extend(monitor.map(|monitor| ScopedTask::spawn(&handle, monitor)));
+        if let Some(monitor) = monitor {
+            tasks.push(ScopedTask::spawn(&handle, monitor));
+        }
         #[cfg(feature = "metrics")]
         tasks.push(ScopedTask::spawn(&handle, ClientMetricsPublisher::new(&port).run()));
         Ok(Self { port, _tasks: tasks, _runtime: runtime })
@@ -163,7 +166,7 @@ impl fmt::Debug for ClientListener {
     }
 }
 
-/// Binds the first address that works, like [`std::net::TcpListener`], whose queue is too short.
+/// Binds the first address that works, like [`std::net::TcpListener`], but with a longer backlog.
 pub(crate) fn bind(addresses: impl ToSocketAddrs) -> io::Result<TcpListener> {
     let listen = |address: SocketAddr| {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;

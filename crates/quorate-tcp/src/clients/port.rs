@@ -44,7 +44,10 @@ pub(crate) struct ClientPort {
 }
 
 /// A connection after its handshake.
-type AcceptedConnection = (Box<dyn Connection>, Option<PeerCertificate>);
+struct AcceptedConnection {
+    connection: Box<dyn Connection>,
+    certificate: Option<PeerCertificate>,
+}
 
 impl ClientPort {
     pub(super) fn new(
@@ -121,29 +124,42 @@ impl ClientPort {
     ) {
         // With the box, the task does not keep the memory of the handshake.
         let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, self.handshake(socket, remote)));
-        let (mut connection, certificate) = match unless_replaced(&mut replaced, handshake).await {
-            Some(Ok(Some(connection))) => connection,
-            Some(Ok(None)) | None => return,
-            Some(Err(_)) => return self.reject(remote, "the TLS handshake has not ended in time"),
+        let Some(in_time) = unless_replaced(&mut replaced, handshake).await else { return };
+        let Ok(accepted) = in_time else {
+            self.reject(remote, "the TLS handshake has not ended in time");
+            return;
         };
+        let Some(AcceptedConnection { mut connection, certificate }) = accepted else { return };
+
         let connection = &mut *connection;
         let name = certificate.as_ref().map_or(Ok(ANONYMOUS.into()), PeerCertificate::client_name);
         let name = match name {
             Ok(name) => name,
-            Err(reason) => return self.refuse(connection, remote, &reason, replaced).await,
+            Err(reason) => {
+                self.refuse(connection, remote, &reason, replaced).await;
+                return;
+            }
         };
-        // This precedes the call of `access`, so no connection misses a later change of its result.
+
+        // Admit the client before calling `access`. Otherwise `close_connections` could miss a
+        // connection that has just received the former access.
         let mut admitted = match self.admission.admit(&name) {
             Ok(admitted) => admitted,
-            // A refusal would be final, but another member may have room.
-            Err(reason) => return self.reject(remote, &reason),
+            // Only close the connection. After a refusal, the client would not try another member.
+            Err(reason) => {
+                self.reject(remote, &reason);
+                return;
+            }
         };
         let Some(access) = (self.access)(&name) else {
             drop(admitted);
             let reason =
                 format!("the client {name:?} has no access: allow its name on the members");
-            return self.refuse(connection, remote, &reason, replaced).await;
+            self.refuse(connection, remote, &reason, replaced).await;
+            return;
         };
+
+        // The connection no longer counts as a handshake.
         drop(replaced);
         tokio::select! {
             biased;
@@ -153,8 +169,11 @@ impl ClientPort {
         }
     }
 
+    /// Performs the TLS handshake, if the port has TLS. Returns `None` if the connection has ended.
     async fn handshake(&self, socket: Socket, remote: SocketAddr) -> Option<AcceptedConnection> {
-        let Some(tls) = &self.tls else { return Some((Box::new(socket), None)) };
+        let Some(tls) = &self.tls else {
+            return Some(AcceptedConnection { connection: Box::new(socket), certificate: None });
+        };
         socket.readable().await.ok()?;
         let files = tls.read_files().await;
         let turn = self.handshakes.wait_for_turn().await;
@@ -163,7 +182,9 @@ impl ClientPort {
             return None;
         }
         match turn.run(tls.accept_with(files, socket)).await {
-            Ok((stream, certificate)) => Some((Box::new(stream), certificate)),
+            Ok((stream, certificate)) => {
+                Some(AcceptedConnection { connection: Box::new(stream), certificate })
+            }
             Err((error, mut socket)) => {
                 // Port scanners and health checks only connect and disconnect.
                 if !is_disconnect(&error) {

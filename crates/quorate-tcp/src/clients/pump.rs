@@ -90,8 +90,9 @@ async fn pump(link: &mut Link, connection: &mut dyn Connection) -> io::Result<Pu
 
 /// Moves this task to the end of the run queue.
 ///
-/// tokio runs a task directly after the task that has woken it, even if it has called `yield_now`.
-/// The request of each caller would therefore get a system call of its own.
+/// This lets other callers add their requests to the next write. `yield_now` is not enough: tokio
+/// still runs this task directly after the caller that wakes it, so each request would get a system
+/// call of its own.
 async fn yield_to_callers() {
     let mut has_yielded = false;
     poll_fn(|context| {
@@ -126,13 +127,16 @@ struct LinkPump<'a> {
 }
 
 impl LinkPump<'_> {
-    /// Reads once and writes once. Returns `None` if the link continues, and bytes have moved.
+    /// Reads once and writes once. Returns `None` if bytes have moved and the link continues.
     fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<PumpEnd>>> {
         let wanted_input = self.link.wants_input();
         let mut has_moved = wanted_input && self.poll_read(context)?.is_ready();
         if self.is_flushed {
             match self.link.poll_output(context) {
-                Poll::Ready(Some(output)) => (self.unsent, self.is_flushed) = (output, false),
+                Poll::Ready(Some(output)) => {
+                    self.unsent = output;
+                    self.is_flushed = false;
+                }
                 Poll::Ready(None) => return Poll::Ready(Ok(Some(PumpEnd::Finished))),
                 Poll::Pending => {}
             }
@@ -149,7 +153,8 @@ impl LinkPump<'_> {
             return Poll::Ready(Ok(None));
         }
         if !wanted_input && self.link.wants_input() {
-            // No read has registered the waker.
+            // The link wants input again, but this step has not read, so the connection does not
+            // have the waker. Poll again.
             context.waker().wake_by_ref();
         }
         Poll::Pending

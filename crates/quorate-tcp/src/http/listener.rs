@@ -132,20 +132,24 @@ async fn accept(listener: TcpListener, routes: Router) {
         let mut builder = http1::Builder::new();
         builder.keep_alive(false).max_buf_size(MAX_BUFFER_BYTES);
         let connection = builder.serve_connection(TokioIo::new(socket), service);
-        connections.retain(|it: &ScopedTask| !it.is_finished());
+        connections.retain(|task: &ScopedTask| !task.is_finished());
         if connections.len() == MAX_CONNECTIONS {
             connections.pop_front();
         }
-        let run = async { drop(timeout(CONNECTION_TIMEOUT, connection).await) };
+        let run = async {
+            // A failed or slow connection concerns only its client.
+            let _ = timeout(CONNECTION_TIMEOUT, connection).await;
+        };
         connections.push_back(ScopedTask::spawn(&Handle::current(), run));
     }
 }
 
 async fn check_host(request: Request, next: Next) -> Response {
-    let host = request.headers().get(header::HOST).map(|it| Authority::try_from(it.as_bytes()));
+    let host =
+        request.headers().get(header::HOST).map(|value| Authority::try_from(value.as_bytes()));
     let is_local =
         |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    if host.is_none_or(|host| host.is_ok_and(|it| is_local(it.host()))) {
+    if host.is_none_or(|host| host.is_ok_and(|authority| is_local(authority.host()))) {
         return next.run(request).await;
     }
     (StatusCode::MISDIRECTED_REQUEST, "open this page as localhost\n").into_response()

@@ -89,20 +89,32 @@ type OverviewJson = Result<Bytes, String>;
 #[derive(Clone)]
 struct OverviewCache {
     monitor: Monitor,
-    last: Arc<Mutex<Option<(Instant, OverviewJson)>>>,
+    last: Arc<Mutex<Option<CachedOverview>>>,
+}
+
+struct CachedOverview {
+    json: OverviewJson,
+    expires_at: Instant,
 }
 
 async fn overview_json(State(OverviewCache { monitor, last }): State<OverviewCache>) -> Response {
     let mut last = last.lock_owned().await;
     // The task keeps the lock if the request is dropped, so only one overview runs at a time.
     let refresh = tokio::spawn(async move {
-        if let Some((_, json)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
-            return json.clone();
+        if let Some(cached) = &*last
+            && Instant::now() < cached.expires_at
+        {
+            return cached.json.clone();
         }
-        let json = monitor.overview().await.map_err(|error| error.to_string()).and_then(|it| {
-            serde_json::to_vec(&it).map(Bytes::from).map_err(|error| error.to_string())
-        });
-        last.insert((Instant::now() + OVERVIEW_LIFETIME, json)).1.clone()
+        let json = match monitor.overview().await {
+            Ok(overview) => {
+                serde_json::to_vec(&overview).map(Bytes::from).map_err(|error| error.to_string())
+            }
+            Err(error) => Err(error.to_string()),
+        };
+        let expires_at = Instant::now() + OVERVIEW_LIFETIME;
+        *last = Some(CachedOverview { json: json.clone(), expires_at });
+        json
     });
     match refresh.await.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(json) => respond("application/json", json),

@@ -29,7 +29,7 @@ impl TestAuthority {
     #[must_use]
     pub fn intermediate(&self) -> Self {
         let mut params = authority_params();
-        // All authorities have the same name.
+        // All test authorities have the same name, so only the key identifier tells them apart.
         params.use_authority_key_identifier_extension = true;
         Self::with_issuer(CertifiedIssuer::signed_by(params, new_key(), &self.issuer).unwrap())
     }

@@ -35,6 +35,15 @@ struct ClusterEntry {
     earlier_logs: String,
 }
 
+impl ClusterEntry {
+    /// Kills the process if it is running, and keeps its log.
+    fn kill(&mut self) {
+        if let Some(process) = self.process.take() {
+            self.earlier_logs.push_str(&process.kill());
+        }
+    }
+}
+
 /// A line in the standard output of a member, or the end of that output.
 #[derive(Debug)]
 pub struct ProcessOutput {
@@ -65,7 +74,8 @@ impl ProcessCluster {
         if command.get_current_dir().is_none() {
             command.current_dir(self.dir(name));
         }
-        let earlier_logs = self.members.remove(name).map(|it| it.earlier_logs).unwrap_or_default();
+        let earlier_logs =
+            self.members.remove(name).map(|entry| entry.earlier_logs).unwrap_or_default();
         let entry = ClusterEntry { command, process: None, process_number: 0, earlier_logs };
         self.members.insert(name.to_owned(), entry);
         self.restart(name)
@@ -107,8 +117,7 @@ impl ProcessCluster {
     /// Kills a member if it is running, and waits for the end of its process.
     #[track_caller]
     pub fn kill(&mut self, name: &str) {
-        let entry = self.entry(name);
-        entry.earlier_logs.extend(entry.process.take().map(TestProcess::kill));
+        self.entry(name).kill();
     }
 
     /// Empties the directory of a member that is not running.
@@ -144,7 +153,10 @@ impl ProcessCluster {
 
     /// Returns the number of the process of a member, or `None` if the member is not running.
     pub fn process_number(&self, name: &str) -> Option<u64> {
-        self.members.get(name).filter(|it| it.process.is_some()).map(|it| it.process_number)
+        self.members
+            .get(name)
+            .filter(|entry| entry.process.is_some())
+            .map(|entry| entry.process_number)
     }
 
     /// Returns the names of the running members, in alphabetical order.
@@ -172,7 +184,7 @@ impl ProcessCluster {
 impl Drop for ProcessCluster {
     fn drop(&mut self) {
         for (name, entry) in &mut self.members {
-            entry.earlier_logs.extend(entry.process.take().map(TestProcess::kill));
+            entry.kill();
             print_during_panic(name, &entry.earlier_logs);
         }
     }

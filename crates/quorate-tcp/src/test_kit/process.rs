@@ -76,7 +76,8 @@ impl TestProcess {
             };
             let pid = Pid::from_child(&self.child);
             kill_process(pid, signal).unwrap();
-            // The other threads run on until the one that receives the signal is scheduled.
+            // Wait until the process has stopped. Its other threads keep running until the thread
+            // that receives the signal is scheduled.
             if signal == Signal::STOP {
                 let ended = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
                 waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | ended).unwrap();
@@ -189,7 +190,9 @@ impl TestProcess {
     }
 
     fn end(&mut self) {
-        let _ = (self.child.kill(), self.child.wait());
+        // These fail only if the process has ended already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
         while let Ok(line) = self.lines.recv_timeout(TIMEOUT) {
             self.log.extend([&line, "\n"]);
         }
@@ -207,6 +210,8 @@ impl Drop for TestProcess {
 pub(super) fn print_during_panic(name: &str, log: &str) {
     if thread::panicking() {
         let skipped = log.lines().count().saturating_sub(PRINTED_LINES);
-        log.lines().skip(skipped).for_each(|line| eprintln!("{name}: {line}"));
+        for line in log.lines().skip(skipped) {
+            eprintln!("{name}: {line}");
+        }
     }
 }

@@ -66,7 +66,8 @@ fn failures_that_alternate_are_logged_once_each() {
     };
     let member = sender(Arc::new(lookup), "m2.example:7000");
     member.wait_for_attempts(&attempts, 12);
-    let events: Vec<_> = member.log.try_iter().filter(|it| it.contains("cannot connect")).collect();
+    let events: Vec<_> =
+        member.log.try_iter().filter(|event| event.contains("cannot connect")).collect();
     assert_eq!(events.len(), 2, "{events:#?}");
     assert!(events.iter().all(|event| event.contains("connecting to 127.0.0.1:")), "{events:#?}");
 }
@@ -81,12 +82,14 @@ fn a_lookup_that_hangs_is_not_repeated_and_does_not_block_the_last_known_address
         let _ = started.send(());
         responses.lock().recv().map_err(std::io::Error::other)
     };
-    // The sender is dropped before the member, whose runtime waits for the lookup.
     let member = sender(Arc::new(lookup), "m2.example:7000");
+    // This drops `respond` before the member, whose runtime waits for the end of the lookup.
     let respond = respond;
     member.wait_for_event(&["WARN cannot resolve a name", "m2.example:7000", "no response"]);
     respond.send(vec![address]).unwrap();
-    (0..repetitions(6).max(4)).for_each(|_| drop(listener.accept().unwrap()));
+    for _ in 0..repetitions(6).max(4) {
+        drop(listener.accept().unwrap());
+    }
     assert_eq!(starts.try_iter().count(), 2);
     assert!(!member.log.try_iter().any(|event| event.contains("cannot resolve a name")));
 }

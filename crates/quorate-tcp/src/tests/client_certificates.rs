@@ -75,7 +75,9 @@ fn an_authority_of_clients_needs_a_known_issuer() {
     root.issue("a", 2090);
     let path = |name: &str| root.dir().join(name);
     let write = |name, authorities: &[&TestAuthority]| {
-        let all = authorities.iter().flat_map(|it| std::fs::read(it.dir().join("ca.pem")).unwrap());
+        let all = authorities
+            .iter()
+            .flat_map(|authority| std::fs::read(authority.dir().join("ca.pem")).unwrap());
         std::fs::write(path(name), all.collect::<Vec<_>>()).unwrap();
         path(name)
     };
@@ -104,7 +106,8 @@ fn neither_file_of_authorities_can_adopt_the_other_one_later() {
         let member = ServingMember::start();
         let listener = member.serve_all();
         let path = |authority: &TestAuthority| authority.dir().join("ca.pem");
-        let both = [&member.members, &member.clients].map(|it| std::fs::read(path(it)).unwrap());
+        let both = [&member.members, &member.clients]
+            .map(|authority| std::fs::read(path(authority)).unwrap());
         // The client keeps the former file.
         let trusted = member.clients.dir().join("members.pem");
         std::fs::write(&trusted, &both[0]).unwrap();
@@ -116,7 +119,7 @@ fn neither_file_of_authorities_can_adopt_the_other_one_later() {
 
         member.clients.issue("worker", 2090);
         let [certificate, key] =
-            ["worker.pem", "worker.key"].map(|it| member.clients.dir().join(it));
+            ["worker.pem", "worker.key"].map(|name| member.clients.dir().join(name));
         let worker = Tls::from_pem_files(trusted, certificate, key).unwrap();
         connect(seed(&listener), worker.clone()).timeout(TIMEOUT).wait().unwrap();
         let port = [member.member_address.clone()];
@@ -178,9 +181,10 @@ fn certificates_can_come_from_memory() {
     let take = |authority: &TestAuthority, name| {
         std::fs::read_to_string(authority.dir().join(name)).unwrap()
     };
-    let [ca, certificate, key] = ["ca.pem", "a.pem", "a.key"].map(|it| take(&member.members, it));
+    let [ca, certificate, key] =
+        ["ca.pem", "a.pem", "a.key"].map(|name| take(&member.members, name));
     let [clients_ca, worker, worker_key] =
-        ["ca.pem", "worker.pem", "worker.key"].map(|it| take(&member.clients, it));
+        ["ca.pem", "worker.pem", "worker.key"].map(|name| take(&member.clients, name));
 
     let tls = Tls::from_pem(&ca, &certificate, &key).unwrap();
     let port = tls.for_clients_from_pem(clients_ca).unwrap();

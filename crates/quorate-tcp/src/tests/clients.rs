@@ -190,7 +190,8 @@ fn invalid_seeds_are_reported_at_once_and_a_closed_port_after_the_timeout() {
 fn a_client_continues_at_the_next_address_with_its_session_and_its_watcher() {
     let member = ServingMember::start();
     let mut listeners = vec![member.serve_all(), member.serve_all()];
-    let seeds = listeners.iter().map(|it| format!("localhost:{}", it.local_addr().port()));
+    let seeds =
+        listeners.iter().map(|listener| format!("localhost:{}", listener.local_addr().port()));
     let seeds = seeds.chain([CLOSED_PORT.to_owned()]);
     let store = connect(seeds, member.client_tls("worker")).timeout(TIMEOUT).wait().unwrap();
     let session = store.session(TIMEOUT).wait().unwrap();
@@ -341,7 +342,9 @@ fn garbage_ends_its_connection_and_a_closed_node_its_port() {
     }
     member.wait_for_event(&["WARN rejected a client", "probably does not use TLS"]);
     member.node.close(TIMEOUT).wait().unwrap();
-    wait_until(|| listeners.iter().all(|it| TcpStream::connect(it.local_addr()).is_err()));
+    wait_until(|| {
+        listeners.iter().all(|listener| TcpStream::connect(listener.local_addr()).is_err())
+    });
 }
 
 #[cfg(feature = "metrics")]

@@ -118,7 +118,8 @@ fn a_member_connects_again_after_each_loss() {
 
 #[test]
 fn the_name_of_a_member_is_resolved_for_each_connection() {
-    let [(old, old_address), (new, new_address)] = [listen(), listen()];
+    let (old, old_address) = listen();
+    let (new, new_address) = listen();
     let current = Arc::new(Mutex::new(old_address));
     let resolved = Arc::clone(&current);
     let lookup: NameLookup = Arc::new(move |name: &str| {

@@ -176,7 +176,7 @@ fn a_node_that_searches_at_the_address_of_a_member_causes_no_warning() {
     *empty.node.cluster.lock() = CLUSTER;
     empty.set_peers(&[(1, member.address())]);
     member.send_until_received(2, Lane::Bulk, &empty, b"after it has joined");
-    assert_eq!([member, empty].map(|it| it.take_events("rejected")), [[""; 0]; 2]);
+    assert_eq!([member, empty].map(|member| member.take_events("rejected")), [[""; 0]; 2]);
 }
 
 #[test]
@@ -255,6 +255,9 @@ fn the_attempts_to_reach_a_replaced_member_are_logged_once_and_cause_no_warning(
     for member in [other, replacement] {
         // On a busy machine, a lookup can be slow.
         let others = member.log.try_iter().filter(|event| !event.contains("the lookup continues"));
-        assert_eq!(others.filter(|it| !it.contains("peer=\"m3\"")).collect::<Vec<_>>(), [""; 0]);
+        assert_eq!(
+            others.filter(|event| !event.contains("peer=\"m3\"")).collect::<Vec<_>>(),
+            [""; 0]
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the whole transport: members without nodes, and programs that are no members.
+//! Tests of the whole transport: members without nodes, and programs that are not members.
 #![expect(clippy::disallowed_methods, reason = "writes certificates, and measures real time")]
 
 mod addresses;
@@ -132,14 +132,18 @@ impl NodeInbox for TestInbox {
 
     fn deliver(&self, from: NodeId, envelope: Bytes) -> bool {
         let reaction = self.node.on_deliver.lock().take();
-        reaction.into_iter().for_each(|react| react());
+        if let Some(react) = reaction {
+            react();
+        }
         let _ = self.deliver.send((from, envelope));
         true
     }
 
     fn report_unreachable(&self, peer: NodeId) {
         let reaction = self.node.on_unreachable.lock().take();
-        reaction.into_iter().for_each(|react| react());
+        if let Some(react) = reaction {
+            react();
+        }
         let _ = self.report.send(peer);
     }
 
@@ -347,7 +351,7 @@ impl Write for EventWriter {
     }
 }
 
-/// A connection of a program that is no member.
+/// A connection of a program that is not a member.
 struct Stranger(TcpStream);
 
 impl Stranger {
@@ -400,6 +404,8 @@ impl Stranger {
     fn wait_for_end(&mut self) {
         let end = io::copy(&mut self.0, &mut io::sink());
         // If the other side has not read everything, the system resets the connection.
-        assert!(end.is_ok() || end.is_err_and(|it| it.kind() == io::ErrorKind::ConnectionReset));
+        assert!(
+            end.is_ok() || end.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)
+        );
     }
 }

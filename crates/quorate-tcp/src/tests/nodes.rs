@@ -17,7 +17,7 @@ async fn nodes_form_a_cluster_although_the_application_blocks_its_runtime() {
 fn form_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let transports = ["a", "b", "c"].map(|name| (name, bind("127.0.0.1:0", None)));
-    let seeds = transports.each_ref().map(|(_, it)| it.local_addr().to_string());
+    let seeds = transports.each_ref().map(|(_, transport)| transport.local_addr().to_string());
     let nodes = transports.map(|(name, transport)| {
         let config = config(name, dir.path(), &transport).seeds(&seeds).found_if_all_empty(true);
         Node::open(config, transport).wait().unwrap()

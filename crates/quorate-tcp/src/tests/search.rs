@@ -148,7 +148,7 @@ fn a_false_claim_is_reported_each_time_and_logged_once_on_each_side() {
         assert!(reason.contains(&expected) && reason.ends_with("-out NAME.pem`"), "{reason}");
     }
     assert!(receiver.messages.try_recv().is_err());
-    assert_eq!([sender, receiver].map(|it| it.take_events(&expected).len()), [1, 1]);
+    assert_eq!([sender, receiver].map(|member| member.take_events(&expected).len()), [1, 1]);
 }
 
 #[test]

@@ -48,7 +48,9 @@ impl SeededSite {
     fn found(&self) -> [SeededReplica; 3] {
         let replicas = ["a", "b", "c"].map(|name| self.start(name, "127.0.0.1:0"));
         replicas[0].node.found().wait().unwrap();
-        replicas.iter().for_each(|it| it.node.wait_ready(TIMEOUT).wait().unwrap());
+        for replica in &replicas {
+            replica.node.wait_ready(TIMEOUT).wait().unwrap();
+        }
         replicas[1].node.store().put("key", "value").wait().unwrap();
         replicas
     }
@@ -178,7 +180,7 @@ fn a_replica_that_returns_without_its_disk_causes_no_rejection() {
     let c = site.start("c", &address);
     c.assert_serves();
     assert_ne!(c.node.id(), old_id);
-    let events: Vec<_> = [&a, &b, &c].iter().flat_map(|it| it.log.try_iter()).collect();
+    let events: Vec<_> = [&a, &b, &c].iter().flat_map(|replica| replica.log.try_iter()).collect();
     // On a busy machine, a handshake can time out.
     let is_rejection = |event: &String| event.contains("rejected") && !event.ends_with("in time");
     assert!(!events.iter().any(is_rejection), "{events:#?}");

@@ -39,7 +39,8 @@ impl Transport for RecordingTransport {
 
     fn send(&self, to: NodeId, lane: Lane, envelope: Bytes) {
         if !self.is_recording.load(Ordering::SeqCst) {
-            return self.inner.send(to, lane, envelope);
+            self.inner.send(to, lane, envelope);
+            return;
         }
         let inbox = self.inbox.lock().clone().unwrap();
         if let Some(hello) = open_hello(&address(inbox.cluster(), to), inbox.id(), envelope) {
@@ -75,7 +76,7 @@ fn open_hello(to: &EnvelopeAddress, from: NodeId, envelope: Bytes) -> Option<Hel
 fn start_members(authority: &TestAuthority, dir: &Path) -> ([Node; 2], [String; 2], Hello) {
     let transports =
         ["m1", "m2"].map(|name| (name, bind("127.0.0.1:0", Some(tls(authority, name)))));
-    let addresses = transports.each_ref().map(|(_, it)| it.local_addr().to_string());
+    let addresses = transports.each_ref().map(|(_, transport)| transport.local_addr().to_string());
     let (hellos, recorded) = channel();
     let [(first, is_recording), (second, _)] = transports.map(|(name, inner)| {
         let config = config(name, dir, &inner).seeds(&addresses).voters(2).autopilot(false);

@@ -23,7 +23,7 @@ pub(crate) const CREATE_CERTIFICATE: &str = "create a certificate with `openssl 
 pub(super) const SUPPORTED_KEYS: &str =
     "RSA with at least 2048 bits, ECDSA with P-256, P-384 or P-521, or Ed25519";
 
-/// The limit for each text that the other side has chosen.
+/// The limit for each quoted text, such as a name, because the other side chooses its length.
 const MAX_QUOTED_CHARS: usize = 200;
 
 /// Returns why the first certificate of `chain` is rejected, and what to do.
@@ -52,11 +52,11 @@ pub(super) fn explain_rejection(
             let names = fields.as_ref().map(unsupported_extensions).unwrap_or_default();
             (format!("has a critical extension that is not supported: {}", quote(&names)), &*add_it)
         }
-        // In the file, this certificate could sign any other.
+        // Do not advise adding it to the file, where it could sign any other certificate.
         Error::CaUsedAsEndEntity => ("is marked as an authority (CA:TRUE)".into(), ""),
-        // A signature is invalid if two authorities have the same name.
+        // An unknown authority with the name of a trusted one causes an invalid signature.
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
-            let issuer = quoted(|it| it.0.issuer().to_string());
+            let issuer = quoted(|fields| fields.0.issuer().to_string());
             (
                 format!("is signed by {issuer}, and no authority (CA:TRUE) in {file} has that key"),
                 "add the authority to this file (unless this is a client on the port for members, \
@@ -85,13 +85,14 @@ pub(super) fn explain_rejection(
         Error::NameConstraintViolation => ("has a name that its authority may not sign".into(), ""),
         other => (format!("is invalid ({other})"), ""),
     };
-    let subject = quoted(|it| it.0.subject().to_string());
+    let subject = quoted(|fields| fields.0.subject().to_string());
     format!("the certificate {subject} {cause}: {other_remedy}{CREATE_CERTIFICATE}")
 }
 
 /// Returns the text for a certificate that contains none of the `expected` names.
 pub(super) fn explain_wrong_name(certificate: &CertificateDer<'_>, expected: &[String]) -> String {
-    let names = CertificateFields::parse(certificate).map(|it| it.names()).unwrap_or_default();
+    let names =
+        CertificateFields::parse(certificate).map(|fields| fields.names()).unwrap_or_default();
     format!(
         "the certificate has the subject alternative names {}, and needs one of {}: check the \
          address, or {CREATE_CERTIFICATE} (for an IP address, write IP:ADDRESS for DNS:NAME)",
@@ -102,7 +103,8 @@ pub(super) fn explain_wrong_name(certificate: &CertificateDer<'_>, expected: &[S
 
 /// Returns the text for a certificate that is in a revocation list.
 pub(super) fn explain_revocation(certificate: &CertificateDer<'_>, list: &Path) -> String {
-    let subject = CertificateFields::parse(certificate).map(|it| it.0.subject().to_string());
+    let subject =
+        CertificateFields::parse(certificate).map(|fields| fields.0.subject().to_string());
     let subject = quote(&subject.unwrap_or_default());
     let list = list.display();
     format!("the certificate {subject} is revoked by {list}: {CREATE_CERTIFICATE}")
@@ -116,10 +118,10 @@ pub(super) fn explain_forbidden_name(
     let fields = CertificateFields::parse(certificate);
     let (kind, found, allowed) = match allowed {
         AllowedNames::CommonNames(allowed) => {
-            ("common name", fields.and_then(|it| it.common_name()), allowed)
+            ("common name", fields.and_then(|fields| fields.common_name()), allowed)
         }
         AllowedNames::Hosts(allowed) => {
-            ("subject alternative names", fields.map(|it| it.names().join(", ")), allowed)
+            ("subject alternative names", fields.map(|fields| fields.names().join(", ")), allowed)
         }
     };
     format!(
@@ -132,7 +134,8 @@ pub(super) fn explain_forbidden_name(
 
 /// Returns the text for the certificate of a node that claims to be `peer`, and is not.
 pub(super) fn explain_false_claim(certificate: &CertificateDer<'_>, peer: &Peer) -> String {
-    let names = CertificateFields::parse(certificate).map(|it| it.names()).unwrap_or_default();
+    let names =
+        CertificateFields::parse(certificate).map(|fields| fields.names()).unwrap_or_default();
     format!(
         "the certificate contains neither the name {} nor the address {} of its node, but {} (a \
          name counts only if it is a valid DNS name): give the node its own certificate, or \
@@ -154,7 +157,8 @@ fn unsupported_extensions(fields: &CertificateFields) -> String {
         "subjectAltName",
     ];
     let names = fields.critical_extensions().map(|id| {
-        DB.by_oid(&id).map_or_else(|| id.to_string(), |it| it.trim_start_matches("id-ce-").into())
+        DB.by_oid(&id)
+            .map_or_else(|| id.to_string(), |name| name.trim_start_matches("id-ce-").into())
     });
     names.filter(|name| !SUPPORTED.contains(&name.as_str())).collect::<Vec<_>>().join(", ")
 }

@@ -48,7 +48,7 @@ pub(super) struct CertificateFields(pub(super) TbsCertificate);
 
 impl CertificateFields {
     pub(super) fn parse(certificate: &[u8]) -> Option<Self> {
-        Certificate::from_der(certificate).ok().map(|it| Self(it.tbs_certificate().clone()))
+        Certificate::from_der(certificate).ok().map(|parsed| Self(parsed.tbs_certificate().clone()))
     }
 
     pub(super) fn validity(&self) -> ValidityPeriod {
@@ -70,7 +70,8 @@ impl CertificateFields {
     /// Returns whether both certificates name the same issuer, and the same id of its key, if any.
     pub(super) fn has_same_issuer(&self, other: &Self) -> bool {
         let key_id = |fields: &Self| {
-            fields.0.get_extension::<AuthorityKeyIdentifier>().ok()??.1.key_identifier
+            let (_, extension) = fields.0.get_extension::<AuthorityKeyIdentifier>().ok()??;
+            extension.key_identifier
         };
         self.0.issuer() == other.0.issuer() && key_id(self) == key_id(other)
     }
@@ -85,12 +86,18 @@ impl CertificateFields {
     }
 
     pub(super) fn critical_extensions(&self) -> impl Iterator<Item = ObjectIdentifier> {
-        self.0.extensions().into_iter().flatten().filter(|it| it.critical).map(|it| it.extn_id)
+        self.0
+            .extensions()
+            .into_iter()
+            .flatten()
+            .filter(|extension| extension.critical)
+            .map(|extension| extension.extn_id)
     }
 
     /// Returns the common name of the subject. Like Go, this takes the last one if it has several.
     pub(super) fn common_name(&self) -> Option<String> {
-        let name = self.0.subject().iter().filter(|it| it.oid == COMMON_NAME).last()?;
+        let name =
+            self.0.subject().iter().filter(|attribute| attribute.oid == COMMON_NAME).last()?;
         String::from_utf8(name.value.value().to_vec()).ok()
     }
 
@@ -135,7 +142,9 @@ pub(super) fn is_signed_by(
         let key = RawPublicKeyEntity::try_from(&key).ok()?;
         let message = certificate.tbs_certificate().to_der().ok()?;
         let signature = certificate.signature().as_bytes()?;
-        algorithms.iter().find_map(|it| key.verify_signature(*it, &message, signature).ok())
+        algorithms
+            .iter()
+            .find_map(|algorithm| key.verify_signature(*algorithm, &message, signature).ok())
     };
     check().is_some()
 }
@@ -145,11 +154,13 @@ pub(super) fn contains_name(certificate: &CertificateDer<'_>, name: &ServerName<
     if let Ok(parsed) = EndEntityCert::try_from(certificate) {
         return parsed.verify_is_valid_for_subject_name(name).is_ok();
     }
-    // Such a certificate is accepted only if it is itself in the file of the authorities.
+    // webpki cannot read the certificate. It is then accepted only if it is itself in the file of
+    // the authorities.
     let text = name.to_str();
     let parent = text.split_once('.').filter(|_| matches!(name, ServerName::DnsName(_)));
     let wildcard = parent.map(|(_, parent)| format!("*.{parent}"));
-    let names = CertificateFields::parse(certificate).map(|it| it.names()).unwrap_or_default();
-    let is_listed = |wanted: &str| names.iter().any(|it| it.eq_ignore_ascii_case(wanted));
+    let names =
+        CertificateFields::parse(certificate).map(|fields| fields.names()).unwrap_or_default();
+    let is_listed = |wanted: &str| names.iter().any(|listed| listed.eq_ignore_ascii_case(wanted));
     is_listed(&text) || wildcard.as_deref().is_some_and(is_listed)
 }

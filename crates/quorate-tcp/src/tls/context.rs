@@ -62,7 +62,9 @@ impl TlsContext {
     pub(crate) fn check_client(&self) -> io::Result<()> {
         let Credentials { trusted, own, .. } = self.0.current();
         match trusted.zip(own) {
-            Some((trusted, own)) if own.key.cert.iter().any(|it| trusted.covers(it)) => {
+            Some((trusted, own))
+                if own.key.cert.iter().any(|certificate| trusted.covers(certificate)) =>
+            {
                 Err(invalid_data(format!(
                     "the certificate of the client in {} is trusted by {}: a client must trust \
                      only the authority of the members, and that authority must sign no clients, \
@@ -75,7 +77,7 @@ impl TlsContext {
         }
     }
 
-    /// Watches the files: ends [`wait_for_distrust`], and reports when the certificates expire.
+    /// Watches the files for changes, which [`wait_for_distrust`] needs, and reports expiry dates.
     pub async fn monitor(self) -> Infallible {
         self.0.monitor().await
     }
@@ -146,7 +148,7 @@ impl TlsContext {
     ) -> io::Result<(client::TlsStream<S>, Option<PeerCertificate>)> {
         let requested = match ServerName::try_from(host) {
             Ok(name) => name.to_owned(),
-            // The handshake does not contain an IP address.
+            // Any IP address will do, because a handshake never sends one as the server name.
             Err(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED).into(),
         };
         self.connect_to(requested, None, socket).await
@@ -231,7 +233,7 @@ impl TlsContext {
     ) -> Option<PeerCertificate> {
         let verified_at = *verifier.verified_at.get()?;
         let chain = state.peer_certificates().unwrap_or_default();
-        let chain = chain.iter().map(|it| it.clone().into_owned()).collect();
+        let chain = chain.iter().map(|certificate| certificate.clone().into_owned()).collect();
         let member_check = self.0.options.member_check;
         Some(PeerCertificate { chain, purpose, verified_at, member_check, settled })
     }
@@ -311,7 +313,7 @@ pub struct PeerCertificate {
     purpose: KeyPurpose,
     verified_at: UnixTime,
     member_check: MemberNameCheck,
-    /// Subscribed before the files were read for the handshake, so it misses no change.
+    /// The receiver exists since before the handshake has read the files, so it misses no change.
     settled: watch::Receiver<Option<Arc<TrustedCertificates>>>,
 }
 
@@ -324,7 +326,8 @@ impl PeerCertificate {
     /// Returns the name of a client: its common name, or else its first subject alternative name.
     pub(crate) fn client_name(&self) -> Result<String, String> {
         let fields = self.chain.first().and_then(|first| CertificateFields::parse(first));
-        let name = fields.and_then(|it| it.common_name().or_else(|| it.names().into_iter().next()));
+        let name = fields
+            .and_then(|fields| fields.common_name().or_else(|| fields.names().into_iter().next()));
         name.filter(|name| (1..=MAX_NAME_BYTES).contains(&name.len())).ok_or_else(|| {
             format!(
                 "the certificate of the client needs a common name of 1 to {MAX_NAME_BYTES} bytes: \
@@ -340,7 +343,7 @@ impl PeerCertificate {
         let is_for_all = match self.member_check {
             MemberNameCheck::Always => false,
             MemberNameCheck::IfNamed => {
-                CertificateFields::parse(first).is_some_and(|it| it.names().is_empty())
+                CertificateFields::parse(first).is_some_and(|fields| fields.names().is_empty())
             }
             MemberNameCheck::Never => true,
         };
@@ -359,7 +362,8 @@ pub async fn wait_for_distrust(certificate: Option<PeerCertificate>) -> io::Erro
     if let Some(PeerCertificate { chain, purpose, verified_at, mut settled, .. }) = certificate {
         while settled.changed().await.is_ok() {
             let trusted = settled.borrow_and_update().clone();
-            if let Some(Err(rejection)) = trusted.map(|it| it.verify(&chain, purpose, verified_at))
+            if let Some(Err(rejection)) =
+                trusted.map(|trusted| trusted.verify(&chain, purpose, verified_at))
             {
                 return io::Error::new(io::ErrorKind::PermissionDenied, rejection.text);
             }

@@ -30,19 +30,19 @@ pub(super) struct OwnCertificate {
 
 impl OwnCertificate {
     pub(super) fn parse(
-        certificate: FileContent<'_>,
-        key: FileContent<'_>,
+        (certificate_file, certificate): FileContent<'_>,
+        (key_file, key): FileContent<'_>,
         provider: &CryptoProvider,
     ) -> Result<Self, String> {
-        let path = certificate.0.display();
-        let key_path = key.0.display();
-        let chain = parse_certificates(certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(key.1).map_err(|error| match error {
+        let path = certificate_file.display();
+        let key_path = key_file.display();
+        let chain = parse_certificates((certificate_file, certificate))?;
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match error {
             pem::Error::NoItemsFound => format!(
                 "{key_path} contains no unencrypted key in the PEM format: convert the key with \
                  `openssl pkey -in {key_path} -out new.key`"
             ),
-            error => damaged(key.0, &error),
+            error => damaged(key_file, &error),
         })?;
         let key = provider.key_provider.load_private_key(key).map_err(|_| {
             format!(
@@ -50,16 +50,17 @@ impl OwnCertificate {
                  {CREATE_CERTIFICATE}"
             )
         })?;
-        // The check of rustls fails for certificates that it cannot read, but other programs can.
+        // Compare the keys here. The check in rustls fails for some certificates that other
+        // programs can read.
         let certified = chain.first().and_then(public_key);
-        let certified = certified.ok_or_else(|| unreadable(certificate.0))?;
+        let certified = certified.ok_or_else(|| unreadable(certificate_file))?;
         if key.public_key().is_some_and(|own| own != certified) {
             return Err(format!(
                 "the key in {key_path} does not belong to the first certificate in {path}: replace \
                  both files"
             ));
         }
-        let path = certificate.0.to_owned();
+        let path = certificate_file.to_owned();
         let periods = periods_of(&chain);
         Ok(Self { path, key: Arc::new(CertifiedKey::new(chain, key)), periods })
     }
@@ -73,9 +74,9 @@ pub(super) struct TrustedCertificates {
     /// The issuers that are named to a client, so that it can choose its certificate.
     pub(super) issuers: Vec<DistinguishedName>,
     pub(super) revoked: Option<Arc<RevokedSerials>>,
-    /// Each of these is accepted itself.
+    /// All certificates in the file. Each is trusted directly, without a signature.
     certificates: Vec<CertificateDer<'static>>,
-    /// Those that may sign other certificates.
+    /// The certificates in the file that may sign other certificates.
     authorities: Vec<TrustAnchor<'static>>,
     algorithms: &'static [&'static dyn SignatureVerificationAlgorithm],
 }
@@ -89,23 +90,25 @@ pub(super) struct CertificateRejection {
 }
 
 impl TrustedCertificates {
-    pub(super) fn parse(file: FileContent<'_>, provider: &CryptoProvider) -> Result<Self, String> {
-        let certificates = parse_certificates(file)?;
+    pub(super) fn parse(
+        (path, content): FileContent<'_>,
+        provider: &CryptoProvider,
+    ) -> Result<Self, String> {
+        let certificates = parse_certificates((path, content))?;
         let mut authorities = Vec::new();
         let mut issuers = Vec::new();
         for certificate in &certificates {
-            let fields = CertificateFields::parse(certificate).ok_or_else(|| unreadable(file.0))?;
+            let fields = CertificateFields::parse(certificate).ok_or_else(|| unreadable(path))?;
             // rustls would let every certificate sign others, even one with CA:FALSE.
             if fields.is_authority() {
-                let anchor =
-                    anchor_from_trusted_cert(certificate).map_err(|_| unreadable(file.0))?;
+                let anchor = anchor_from_trusted_cert(certificate).map_err(|_| unreadable(path))?;
                 issuers.push(DistinguishedName::in_sequence(&anchor.subject));
                 authorities.push(anchor.to_owned());
             } else {
                 issuers.extend(fields.0.issuer().to_der().map(DistinguishedName::from));
             }
         }
-        let path = file.0.to_owned();
+        let path = path.to_owned();
         let periods = periods_of(&certificates);
         let algorithms = provider.signature_verification_algorithms.all;
         Ok(Self { path, periods, issuers, revoked: None, certificates, authorities, algorithms })
@@ -121,7 +124,8 @@ impl TrustedCertificates {
         time: UnixTime,
     ) -> Result<(), CertificateRejection> {
         if let Some(revoked) = &self.revoked
-            && let Some(certificate) = chain.iter().find(|it| revoked.contains(it))
+            && let Some(certificate) =
+                chain.iter().find(|certificate| revoked.contains(certificate))
         {
             let text = explain_revocation(certificate, &revoked.path);
             return Err(CertificateRejection { kind: CertificateError::Revoked, text });
@@ -168,7 +172,8 @@ impl TrustedCertificates {
     pub(super) fn check_separate(&self, members: &Self) -> Result<(), String> {
         let path = self.path.display();
         let members_path = members.path.display();
-        let covers = |a: &Self, b: &Self| b.certificates.iter().any(|it| a.covers(it));
+        let covers =
+            |file: &Self, other: &Self| other.certificates.iter().any(|listed| file.covers(listed));
         if covers(self, members) || covers(members, self) {
             return Err(format!(
                 "{path} and {members_path} contain the same authority, or one has signed the \
@@ -177,7 +182,11 @@ impl TrustedCertificates {
             ));
         }
         // A client can present intermediate certificates that neither file contains.
-        if self.certificates.iter().all(|it| self.contains_issuer(it) || members.is_sibling(it)) {
+        if self
+            .certificates
+            .iter()
+            .all(|listed| self.contains_issuer(listed) || members.is_sibling(listed))
+        {
             return Ok(());
         }
         Err(format!(
@@ -197,8 +206,9 @@ impl TrustedCertificates {
     fn is_sibling(&self, certificate: &CertificateDer<'_>) -> bool {
         let Some(fields) = CertificateFields::parse(certificate) else { return false };
         self.certificates.iter().all(|listed| {
-            CertificateFields::parse(listed).is_some_and(|it| {
-                !it.is_authority() || (it.has_same_issuer(&fields) && !self.contains_issuer(listed))
+            CertificateFields::parse(listed).is_some_and(|own| {
+                !own.is_authority()
+                    || (own.has_same_issuer(&fields) && !self.contains_issuer(listed))
             })
         })
     }
@@ -208,7 +218,7 @@ impl TrustedCertificates {
     /// Unlike [`verify`](Self::verify), this works for authorities, and ignores dates and purposes.
     pub(super) fn covers(&self, certificate: &CertificateDer<'_>) -> bool {
         let key = public_key(certificate);
-        self.certificates.iter().any(|it| public_key(it) == key)
+        self.certificates.iter().any(|listed| public_key(listed) == key)
             || self.contains_issuer(certificate)
     }
 
@@ -222,16 +232,19 @@ impl TrustedCertificates {
     }
 
     fn find(&self, certificate: &CertificateDer<'_>) -> Option<CertificateFields> {
-        let listed = self.certificates.iter().find(|it| it.as_ref() == certificate.as_ref())?;
+        let listed =
+            self.certificates.iter().find(|listed| listed.as_ref() == certificate.as_ref())?;
         CertificateFields::parse(listed)
     }
 }
 
-fn parse_certificates(file: FileContent<'_>) -> Result<Vec<CertificateDer<'static>>, String> {
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file.1).collect();
-    let certificates = certificates.map_err(|error| damaged(file.0, &error))?;
+fn parse_certificates(
+    (path, content): FileContent<'_>,
+) -> Result<Vec<CertificateDer<'static>>, String> {
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(content).collect();
+    let certificates = certificates.map_err(|error| damaged(path, &error))?;
     if certificates.is_empty() {
-        let path = file.0.display();
+        let path = path.display();
         return Err(format!(
             "{path} contains no certificate in the PEM format: convert a binary certificate with \
              `openssl x509 -inform DER -in {path} -out new.pem`"
@@ -241,7 +254,10 @@ fn parse_certificates(file: FileContent<'_>) -> Result<Vec<CertificateDer<'stati
 }
 
 fn periods_of(certificates: &[CertificateDer<'_>]) -> Vec<ValidityPeriod> {
-    certificates.iter().filter_map(|it| Some(CertificateFields::parse(it)?.validity())).collect()
+    certificates
+        .iter()
+        .filter_map(|certificate| Some(CertificateFields::parse(certificate)?.validity()))
+        .collect()
 }
 
 fn damaged(path: &Path, error: &pem::Error) -> String {

@@ -26,7 +26,7 @@ use super::revocation::RevokedSerials;
 use crate::codec::invalid_data;
 use crate::logging::log_event;
 
-/// How often the files are read if there is no new connection. Unit tests wait for it.
+/// How often the files are read if there is no new connection. Unit tests wait for these reads.
 const READ_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1_000 });
 /// How long a connection waits for the files, before it uses their previous content.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -103,7 +103,9 @@ impl CertificateFiles {
         Ok(files)
     }
 
-    /// Fails if the authorities of both may overlap. Otherwise, both reject such files from now on.
+    /// Fails if these authorities of clients may overlap with the authorities of `members`.
+    ///
+    /// After a success, both sides reject each new file that would create an overlap.
     pub(super) fn separate_from(self: &Arc<Self>, members: &Arc<Self>) -> Result<(), String> {
         let _adoption = ADOPTION.lock();
         if let Some((own, members)) = self.current().trusted.zip(members.current().trusted) {
@@ -111,7 +113,7 @@ impl CertificateFiles {
         }
         *self.members.lock() = Arc::downgrade(members);
         let mut ports = members.client_ports.lock();
-        ports.retain(|it| it.strong_count() > 0);
+        ports.retain(|port| port.strong_count() > 0);
         ports.push(Arc::downgrade(self));
         Ok(())
     }
@@ -121,7 +123,9 @@ impl CertificateFiles {
         let trusted_by = |files: &Weak<Self>| files.upgrade()?.current().trusted;
         let members = self.members.lock().clone();
         let ports = self.client_ports.lock().clone();
-        trusted_by(&members).map_or(Ok(()), |members| new.check_separate(&members))?;
+        if let Some(members) = trusted_by(&members) {
+            new.check_separate(&members)?;
+        }
         ports.iter().filter_map(trusted_by).try_for_each(|clients| clients.check_separate(new))
     }
 
@@ -130,7 +134,9 @@ impl CertificateFiles {
         self.current.lock().clone()
     }
 
-    /// Returns the content of the files at a time after the start of the call, if that is valid.
+    /// Reads the files again, and returns their content.
+    ///
+    /// Returns the previous content if a file is invalid, or if the read takes too long.
     pub(super) async fn reload(self: &Arc<Self>) -> Credentials {
         let reads_before = self.started_reads.load(Ordering::SeqCst);
         let read = async {
@@ -153,7 +159,8 @@ impl CertificateFiles {
             let _ = spawn_blocking(read).await;
         };
         let is_slow = timeout(READ_TIMEOUT, read).await.is_err();
-        if !self.is_slow.swap(is_slow, Ordering::Relaxed) && is_slow {
+        let was_slow = self.is_slow.swap(is_slow, Ordering::Relaxed);
+        if is_slow && !was_slow {
             log_event(|| {
                 tracing::warn!("reading the certificates takes too long: using the previous ones");
             });
@@ -163,7 +170,8 @@ impl CertificateFiles {
 
     /// Reads the files, and adopts the valid ones. Returns the errors if the content has changed.
     ///
-    /// An invalid key does not keep a removed authority trusted: all parts change independently.
+    /// The authorities, the revocations and each certificate are adopted independently, so that an
+    /// invalid key cannot keep a removed authority trusted.
     fn read(&self, last_read: &mut Option<FileContents>) -> Vec<String> {
         self.started_reads.fetch_add(1, Ordering::SeqCst);
         let options = &self.options;
@@ -178,12 +186,14 @@ impl CertificateFiles {
             revocations: options.revocations.as_deref().map(read_file),
             identities: identities.map(|paths| paths.as_ref().map(read_both)),
         };
+
         let is_unchanged = last_read.as_ref() == Some(&contents);
         // An overlap also ends when the file of the other side changes.
         let had_overlap = self.has_overlap.swap(false, Ordering::Relaxed);
         if is_unchanged && !had_overlap {
             return Vec::new();
         }
+
         let _adoption = ADOPTION.lock();
         let mut new = self.current();
         let mut errors = Vec::new();
@@ -192,45 +202,56 @@ impl CertificateFiles {
             options.authorities.as_ref().zip(contents.authorities.clone())
             && (is_new || had_overlap)
         {
-            let parsed =
-                content.and_then(|it| TrustedCertificates::parse((path, &it), &self.provider));
-            let overlap = parsed.as_ref().ok().and_then(|it| self.check_overlap(it).err());
+            let parsed = content
+                .and_then(|bytes| TrustedCertificates::parse((path, &bytes), &self.provider));
+            let overlap =
+                parsed.as_ref().ok().and_then(|trusted| self.check_overlap(trusted).err());
             self.has_overlap.store(overlap.is_some(), Ordering::Relaxed);
             match overlap.map_or(parsed, Err) {
                 Ok(mut trusted) => {
                     trusted.revoked = new.trusted.and_then(|previous| previous.revoked.clone());
                     new.trusted = Some(Arc::new(trusted));
                 }
-                Err(error) => errors.extend(is_new.then_some(error)),
+                Err(error) if is_new => errors.push(error),
+                // An earlier read has reported this overlap.
+                Err(_) => {}
             }
         }
+
         if let Some((path, content)) =
             options.revocations.as_ref().zip(contents.revocations.clone())
             && last_read.as_ref().is_none_or(|last| last.revocations != contents.revocations)
             && let Some(trusted) = &mut new.trusted
         {
-            match content.and_then(|it| RevokedSerials::parse((path, &it))) {
+            match content.and_then(|bytes| RevokedSerials::parse((path, &bytes))) {
                 Ok(revoked) => Arc::make_mut(trusted).revoked = Some(Arc::new(revoked)),
                 Err(error) => errors.push(error),
             }
         }
+
         let shared = new.trusted.as_ref().filter(|_| options.shares_authorities);
         let files = identities.into_iter().zip(contents.identities.clone());
         for ((paths, content), current) in files.zip([&mut new.own, &mut new.own_as_client]) {
-            let Some((paths, content)) = paths.as_ref().zip(content) else { continue };
+            let Some(((certificate_path, key_path), content)) = paths.as_ref().zip(content) else {
+                continue;
+            };
             let own = content.and_then(|[certificate, key]| {
                 let own = OwnCertificate::parse(
-                    (&paths.0, &certificate),
-                    (&paths.1, &key),
+                    (certificate_path, &certificate),
+                    (key_path, &key),
                     &self.provider,
                 )?;
-                shared.map_or(Ok(()), |trusted| trusted.check_form(&own)).map(|()| own)
+                if let Some(trusted) = shared {
+                    trusted.check_form(&own)?;
+                }
+                Ok(own)
             });
             match own {
                 Ok(own) => *current = Some(Arc::new(own)),
                 Err(error) => errors.push(error),
             }
         }
+
         *self.current.lock() = new;
         *last_read = Some(contents);
         if is_unchanged { Vec::new() } else { errors }
@@ -252,11 +273,14 @@ impl CertificateFiles {
             if is_same(&previous) && !is_same(&self.settled.borrow()) {
                 self.settled.send_replace(trusted.clone());
             }
+
             let now = UnixTime::now().as_secs();
-            let own = own.iter().chain(&own_as_client).map(|it| (&it.path, &it.periods));
+            let own = own.iter().chain(&own_as_client).map(|own| (&own.path, &own.periods));
             let mut files = BTreeMap::<_, Vec<_>>::new();
-            // One file can have both roles.
-            for (path, periods) in own.chain(trusted.iter().map(|it| (&it.path, &it.periods))) {
+            // One file can hold both the authorities and the certificate of this side.
+            for (path, periods) in
+                own.chain(trusted.iter().map(|trusted| (&trusted.path, &trusted.periods)))
+            {
                 files.entry(path).or_default().extend(periods);
             }
             for (path, periods) in files {
@@ -272,8 +296,14 @@ fn read_file(path: &Path) -> ReadResult<Vec<u8>> {
     std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
-/// The time at which a certificate expires, and the whole days until then. They can be negative.
-type ExpiryWarning = (u64, i128);
+/// The content of a warning about a certificate. The same warning is logged only once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ExpiryWarning {
+    /// The time at which the certificate expires, in seconds since 1970.
+    not_after: u64,
+    /// The whole days until then. They are negative after the expiry.
+    days_left: i128,
+}
 
 /// Publishes the time until the first certificate of a file expires, and logs a due warning.
 fn report_expiry(
@@ -286,12 +316,13 @@ fn report_expiry(
     if let Some(first) = periods.iter().map(|period| period.not_after).min() {
         crate::metrics_publisher::publish_expiry(path, first, now);
     }
-    let due = due_warning(periods, now);
-    if let Some((not_after, days)) = due.filter(|_| std::mem::replace(logged, due) != due) {
+    let Some(due) = due_warning(periods, now) else { return };
+    if *logged != Some(due) {
+        *logged = Some(due);
         let file = path.display();
-        let not_after = date(not_after);
+        let not_after = date(due.not_after);
         log_event(|| {
-            if days < 0 {
+            if due.days_left < 0 {
                 tracing::error!(%file, %not_after, "a certificate has expired: replace it");
             } else {
                 tracing::warn!(%file, %not_after, "a certificate expires soon: replace it");
@@ -302,14 +333,16 @@ fn report_expiry(
 
 /// Returns the warning for the first certificate that is about to expire. It changes once a day.
 ///
-/// Tools renew a certificate when a third of its lifetime is left, so a quarter is late.
+/// Tools renew a certificate when a third of its lifetime is left, so the renewal is overdue when
+/// only a quarter is left.
 fn due_warning(periods: &[ValidityPeriod], now: u64) -> Option<ExpiryWarning> {
     let is_due = |period: &&ValidityPeriod| {
         let notice = (period.not_after.saturating_sub(period.not_before) / 4).min(WARNING_SECONDS);
         now >= period.not_after - notice
     };
     let not_after = periods.iter().filter(is_due).map(|period| period.not_after).min()?;
-    Some((not_after, (i128::from(not_after) - i128::from(now)).div_euclid(DAY_SECONDS.into())))
+    let days_left = (i128::from(not_after) - i128::from(now)).div_euclid(DAY_SECONDS.into());
+    Some(ExpiryWarning { not_after, days_left })
 }
 
 #[cfg(test)]
@@ -346,7 +379,7 @@ mod tests {
     fn a_warning_is_due_30_days_before_the_end_or_in_the_last_quarter() {
         let days_left = |lifetime_days: u64, now| {
             let period = ValidityPeriod { not_before: 0, not_after: lifetime_days * DAY_SECONDS };
-            due_warning(&[period], now).map(|(_, days)| days)
+            due_warning(&[period], now).map(|warning| warning.days_left)
         };
         assert_eq!(days_left(365, 335 * DAY_SECONDS - 1), None);
         assert_eq!(days_left(365, 335 * DAY_SECONDS + 1), Some(29));

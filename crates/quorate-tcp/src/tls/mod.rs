@@ -11,6 +11,18 @@
 //! | `verifier.rs` | passes this decision to rustls |
 //! | `certificate.rs` | the fields of a certificate |
 //! | `advice.rs` | the causes of rejections, and their remedies |
+//!
+//! The design follows these rules:
+//!
+//! - The certificate of a member must be valid for the id in its hello. Otherwise any member could
+//!   vote in the name of the others.
+//! - The files are read for each connection, so a new certificate needs no signal and no call. TLS
+//!   sessions are not resumed, because that would skip the check.
+//! - A removed authority also ends open connections. They last for months, so a check of new
+//!   connections alone would not lock out the holder of a stolen key.
+//! - rustls verifies all chains, although it rejects some that etcd accepts, such as those with
+//!   certificates of version 1. A mistake in a second verifier would admit an attacker. The log
+//!   names the cause of a rejection and its remedy instead.
 
 mod advice;
 mod certificate;

@@ -31,7 +31,7 @@ pub struct TlsOptions {
     pub cipher_suites: Vec<SupportedCipherSuite>,
     /// The application protocols for ALPN.
     pub protocols: Vec<Vec<u8>>,
-    /// The content of those paths above that are no files.
+    /// The content for each path above that stands for data in memory instead of a file.
     pub in_memory: InMemoryFiles,
 }
 
@@ -100,9 +100,9 @@ impl AllowedNames {
     pub(super) fn allows(&self, certificate: &CertificateDer<'_>) -> bool {
         let fields = CertificateFields::parse(certificate);
         match self {
-            Self::CommonNames(allowed) => {
-                fields.and_then(|it| it.common_name()).is_some_and(|name| allowed.contains(&name))
-            }
+            Self::CommonNames(allowed) => fields
+                .and_then(|fields| fields.common_name())
+                .is_some_and(|name| allowed.contains(&name)),
             Self::Hosts(allowed) => allowed.iter().any(|host| {
                 match ServerName::try_from(host.trim_matches(['[', ']'])) {
                     Ok(name) => contains_name(certificate, &name),

@@ -20,7 +20,7 @@ use super::credentials::FileContent;
 #[derive(Debug)]
 pub(super) struct RevokedSerials {
     pub(super) path: PathBuf,
-    /// Without leading zeros.
+    /// The revoked serial numbers, without leading zeros.
     serials: BTreeSet<Vec<u8>>,
 }
 
@@ -59,8 +59,8 @@ fn serials_of(list: &[u8]) -> Option<Vec<Vec<u8>>> {
     let fields = items(*items(AnyRef::from_der(list).ok()?)?.first()?)?;
     // The entries are the only sequence after the date of the list. An empty list omits them.
     let date =
-        fields.iter().position(|it| [Tag::UtcTime, Tag::GeneralizedTime].contains(&it.tag()));
-    let Some(entries) = fields[date?..].iter().find(|it| it.tag() == Tag::Sequence) else {
+        fields.iter().position(|field| [Tag::UtcTime, Tag::GeneralizedTime].contains(&field.tag()));
+    let Some(entries) = fields[date?..].iter().find(|field| field.tag() == Tag::Sequence) else {
         return Some(Vec::new());
     };
     let serial = |entry| {

@@ -35,7 +35,9 @@ async fn a_trusted_certificate_with_another_key_is_rejected() {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(path("ca.pem")).unwrap()).unwrap();
     let provider = Arc::new(default_provider());
-    for (&version, key) in ALL_VERSIONS.iter().flat_map(|it| [(it, "m1.key"), (it, "m2.key")]) {
+    for (&version, key) in
+        ALL_VERSIONS.iter().flat_map(|version| [(version, "m1.key"), (version, "m2.key")])
+    {
         let suites = provider.cipher_suites.iter().filter(|suite| suite.version() == version);
         let tls = TlsContext::load(TlsOptions {
             authorities: Some(path("ca.pem")),
@@ -63,7 +65,8 @@ async fn a_trusted_certificate_with_another_key_is_rejected() {
         let as_client = tokio::join!(tls.connect(&["m1"], client), accept).0.err();
 
         for error in [as_server, as_client] {
-            let is_impostor = error.map(|it| it.to_string().contains("does not belong to its"));
+            let is_impostor =
+                error.map(|error| error.to_string().contains("does not belong to its"));
             assert_eq!(is_impostor, (key == "m2.key").then_some(true), "{version:?}");
         }
     }

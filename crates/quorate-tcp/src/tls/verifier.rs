@@ -48,7 +48,8 @@ impl HandshakeVerifier {
         let Some(trusted) = &self.trusted else { return Ok(()) };
         let chain: Vec<_> = [first].into_iter().chain(intermediates).cloned().collect();
         trusted.verify(&chain, purpose, now).map_err(|rejection| self.reject(rejection))?;
-        if let Some(allowed) = self.allowed_names.as_ref().filter(|it| !it.allows(first)) {
+        if let Some(allowed) = self.allowed_names.as_ref().filter(|allowed| !allowed.allows(first))
+        {
             let kind = CertificateError::NotValidForName;
             let text = explain_forbidden_name(first, allowed);
             return Err(self.reject(CertificateRejection { kind, text }));
@@ -65,8 +66,8 @@ impl HandshakeVerifier {
         Ok(())
     }
 
-    // The functions of rustls for both versions of TLS cannot read all trusted certificates, so
-    // these two take only the key from the certificate.
+    // The signature checks of rustls cannot read every trusted certificate, so `verify_tls12` and
+    // `verify_tls13` take only the key from the certificate.
     fn verify_tls12(
         &self,
         message: &[u8],
@@ -80,7 +81,11 @@ impl HandshakeVerifier {
         let is_valid = mapping
             .flat_map(|(_, algorithms)| *algorithms)
             .any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok());
-        is_valid.then(HandshakeSignatureValid::assertion).ok_or_else(|| self.reject_signature())
+        if is_valid {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(self.reject_signature())
+        }
     }
 
     fn verify_tls13(

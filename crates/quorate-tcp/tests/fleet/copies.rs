@@ -9,7 +9,7 @@ use quorate_tcp::internals::ProcessSignal;
 use super::events::FleetRound;
 use super::workload::FleetWorkload;
 
-/// For how long the copies are refused before and while their connections are counted.
+/// How long the test lets the refused copies retry, and then how long it counts their connections.
 const REFUSAL_TIME: Duration = Duration::from_secs(5);
 
 /// A host hangs, and its copy takes over. The host continues, and later the copy goes.
@@ -47,7 +47,9 @@ pub(crate) fn start_copies(round: &mut FleetRound) {
         machine.is_stray = true;
         round.cluster.restart(&[copy]);
     }
-    copies.iter().for_each(|copy| wait_for_refusal(&mut round.cluster, *copy));
+    for &copy in &copies {
+        wait_for_refusal(&mut round.cluster, copy);
+    }
     round.finish("copies of all disks start", "-");
     round.cluster.run_for(REFUSAL_TIME);
     let before = accepted_connections();
@@ -84,17 +86,26 @@ fn wait_for_refusal(cluster: &mut FleetWorkload, member: usize) {
 
 fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
-    fs::read_dir(from)?.try_for_each(|entry| {
+    for entry in fs::read_dir(from)? {
         let entry = entry?;
         let from = entry.path();
         let to = to.join(entry.file_name());
-        if from.is_dir() { copy_dir(&from, &to) } else { fs::copy(from, to).map(drop) }
-    })
+        if from.is_dir() {
+            copy_dir(&from, &to)?;
+        } else {
+            fs::copy(from, to)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the number of TCP connections that Linux has accepted since its start.
 fn accepted_connections() -> Option<u64> {
     let text = fs::read_to_string("/proc/net/snmp").ok()?;
-    let mut lines = text.lines().filter(|line| line.starts_with("Tcp:")).map(|it| it.split(' '));
-    lines.next()?.zip(lines.next()?).find(|(name, _)| *name == "PassiveOpens")?.1.parse().ok()
+    let mut lines =
+        text.lines().filter(|line| line.starts_with("Tcp:")).map(|line| line.split(' '));
+    let names = lines.next()?;
+    let values = lines.next()?;
+    let (_, count) = names.zip(values).find(|(name, _)| *name == "PassiveOpens")?;
+    count.parse().ok()
 }

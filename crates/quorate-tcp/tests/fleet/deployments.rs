@@ -8,7 +8,9 @@ use super::workload::{FleetWorkload, MEMBERS};
 const ZONES: [&str; 3] = ["zone=x", "zone=y", "zone=z"];
 
 pub(crate) fn scale(round: &mut FleetRound) {
-    orderly(round, "3 to 9", |round| drop(start_group(round, &[None; 6])));
+    orderly(round, "3 to 9", |round| {
+        start_group(round, &[None; 6]);
+    });
     let mut victims = round.cluster.running();
     round.rng.shuffle(&mut victims);
     orderly(round, "9 to 3", |round| round.cluster.stop(&victims[MEMBERS..]));
@@ -52,7 +54,9 @@ pub(crate) fn lose_extra_replicas(round: &mut FleetRound) {
     let voters = round.cluster.running();
     for restarted in [&[][..], &voters] {
         let extra = start_group(round, &[Some("may_vote=false"); 3]);
-        restarted.iter().for_each(|voter| restart(round, *voter));
+        for &voter in restarted {
+            restart(round, voter);
+        }
         orderly(round, "three without volumes crash", |round| round.cluster.kill(&extra));
     }
 }
@@ -75,7 +79,9 @@ pub(crate) fn lose_joiners(round: &mut FleetRound) {
     let via = round.cluster.running()[0];
     let is_joining = |role: &str| role == "learner";
     // A replica can complete its join before the kill.
-    while round.cluster.list_members(via).iter().filter(|it| is_joining(&it.role)).count() < 2 {
+    while round.cluster.list_members(via).iter().filter(|listed| is_joining(&listed.role)).count()
+        < 2
+    {
         let [address] = round.choose_free_addresses();
         let joiner = round.cluster.add(address);
         while !round.cluster.log(joiner).contains("joined a cluster") {
@@ -89,12 +95,12 @@ pub(crate) fn lose_joiners(round: &mut FleetRound) {
     round.finish("two joiners and a voter die", hits);
 }
 
-/// The first three replicas have no zone, and so share one.
+/// Kills the first three replicas. They have no `zone` setting, so they count as one zone.
 pub(crate) fn lose_zone(round: &mut FleetRound) {
     let old = round.cluster.running();
     start_group(round, &ZONES.map(Some));
     wait_for_votes(&mut round.cluster, |voters| {
-        voters.len() == MEMBERS && voters.iter().filter(|it| old.contains(it)).count() == 1
+        voters.len() == MEMBERS && voters.iter().filter(|voter| old.contains(voter)).count() == 1
     });
     let hits = if old.contains(&round.cluster.find_leader()) { "leader" } else { "follower" };
     round.begin();
@@ -142,7 +148,9 @@ fn start_group(round: &mut FleetRound, settings: &[Option<&str>]) -> Vec<usize> 
         member
     };
     let group: Vec<_> = settings.iter().map(start).collect();
-    group.iter().for_each(|member| drop(round.cluster.run_command(*member, "ready")));
+    for &member in &group {
+        round.cluster.run_command(member, "ready");
+    }
     group
 }
 
@@ -161,8 +169,9 @@ fn wait_for_votes(cluster: &mut FleetWorkload, holds: impl Fn(&[usize]) -> bool)
         let mut voters = cluster.running();
         let list = cluster.list_members(cluster.running()[0]);
         voters.retain(|member| {
-            list.iter().any(|it| it.is_voter() && it.name == cluster.machines[*member].name)
+            list.iter()
+                .any(|listed| listed.is_voter() && listed.name == cluster.machines[*member].name)
         });
-        holds(&voters).then_some(()).ok_or_else(|| format!("other voters than in {list:#?}"))
+        if holds(&voters) { Ok(()) } else { Err(format!("other voters than in {list:#?}")) }
     });
 }

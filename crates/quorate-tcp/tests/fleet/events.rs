@@ -49,8 +49,10 @@ type FleetEvent = fn(&mut FleetRound);
 pub(crate) struct FleetRound {
     pub(crate) cluster: FleetWorkload,
     pub(crate) rng: Rng,
-    /// The start of the current event, and the Raft term before it.
-    began: (Instant, u64),
+    /// The start of the current event.
+    began_at: Instant,
+    /// The Raft term before the current event.
+    term_before: u64,
 }
 
 /// What a replica loses when it restarts.
@@ -64,7 +66,7 @@ enum Loss {
 impl FleetRound {
     /// Founds the cluster. If `is_one_late`, the third replica starts after the first writes.
     pub(crate) fn start(cluster: FleetWorkload, rng: Rng, is_one_late: bool) -> Self {
-        let mut round = Self { cluster, rng, began: (Instant::now(), 0) };
+        let mut round = Self { cluster, rng, began_at: Instant::now(), term_before: 0 };
         if is_one_late {
             round.cluster.found_with(MEMBERS - 1);
             round.finish("first start of two", "-");
@@ -112,7 +114,7 @@ impl FleetRound {
 
     fn swap_addresses(&mut self) {
         let ([one, other], hits) = self.begin_with_victims();
-        let addresses = [other, one].map(|it| self.cluster.machines[it].address.clone());
+        let addresses = [other, one].map(|member| self.cluster.machines[member].address.clone());
         self.restart_at([one, other], addresses);
         self.finish("two swap addresses (no quorum)", hits);
     }
@@ -163,23 +165,24 @@ impl FleetRound {
         // The checks after the last event have delayed writes too.
         self.cluster.run_until_all_write();
         self.cluster.longest_pause = Duration::ZERO;
-        self.began = (Instant::now(), term);
+        self.began_at = Instant::now();
+        self.term_before = term;
     }
 
-    /// Like `begin`, but also chooses replicas, and returns whether the leader is among them.
+    /// Like `begin`, but also chooses replicas. Returns them, and their text in the column `hits`.
     pub(crate) fn begin_with_victims<const COUNT: usize>(
         &mut self,
     ) -> ([usize; COUNT], &'static str) {
         let leader = self.cluster.find_leader();
         let mut victims = self.cluster.running();
-        victims.retain(|it| *it != leader);
+        victims.retain(|member| *member != leader);
         self.rng.shuffle(&mut victims);
         // The leader is a victim in half of the events.
         let position = if self.rng.bool() { self.rng.usize(..COUNT) } else { victims.len() };
         victims.insert(position, leader);
         self.begin();
         (
-            std::array::from_fn(|it| victims[it]),
+            std::array::from_fn(|index| victims[index]),
             if position < COUNT { "leader" } else { "follower" },
         )
     }
@@ -187,11 +190,9 @@ impl FleetRound {
     /// Waits for full health, checks all writes on one replica, and prints a row of the table.
     pub(crate) fn finish(&mut self, event: &str, hits: &str) {
         self.cluster.wait_for_health();
-        let time = self.began.0.elapsed();
-        let pause = self.cluster.longest_pause;
-        let seconds = time.as_secs_f64();
-        let pause_ms = pause.as_millis();
-        let terms = self.cluster.find_term() - self.began.1;
+        let seconds = self.began_at.elapsed().as_secs_f64();
+        let pause_ms = self.cluster.longest_pause.as_millis();
+        let terms = self.cluster.find_term() - self.term_before;
         let member = self.rng.choice(self.cluster.running()).expect("replicas are running");
         let checked = self.cluster.check_everything_at(member);
         println!(
@@ -222,7 +223,7 @@ impl FleetRound {
     pub(crate) fn choose_free_addresses<const COUNT: usize>(&mut self) -> [String; COUNT] {
         let mut free = self.cluster.free_addresses();
         self.rng.shuffle(&mut free);
-        std::array::from_fn(|it| free[it].clone())
+        std::array::from_fn(|index| free[index].clone())
     }
 }
 

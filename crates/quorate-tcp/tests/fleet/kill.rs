@@ -19,11 +19,11 @@ use std::time::Duration;
 use fastrand::Rng;
 use quorate::internals::repetitions;
 
-use crate::binary;
 use crate::workload::{FleetWorkload, MEMBERS, WorkloadOptions};
 
-/// The number of kills at full effort, and the number that contains each kind.
+/// The number of kills at full effort.
 const KILLS: usize = 50;
+/// The smallest number of kills that includes each kind of kill.
 const MIN_KILLS: usize = 4;
 const DEFAULT_SEED: u64 = 0x71_756f_7261_7465;
 
@@ -63,7 +63,7 @@ fn start() -> FleetWorkload {
         arguments: |address, seeds| vec![address.to_owned(), seeds[0].clone()],
         // The size of several log blocks.
         max_value_bytes: 5_000,
-        ..WorkloadOptions::for_replica(binary::find("replica"), settings)
+        ..WorkloadOptions::for_replica(settings)
     });
     cluster.found_with(MEMBERS);
     cluster.wait_for_health();
@@ -73,7 +73,8 @@ fn start() -> FleetWorkload {
 /// Waits for a random time. Usually, this first waits until some writes are acknowledged.
 /// Otherwise, the time is so short that a kill can interrupt a recovery or an election.
 fn wait_randomly(cluster: &mut FleetWorkload, number: usize, rng: &mut Rng) {
-    // The kinds of kills have another period, so that each of them follows both kinds of waits.
+    // The kinds of kills repeat after 6 steps and the waits after 5, so that each kind of kill
+    // follows both kinds of waits.
     if number % 5 == 3 {
         cluster.run_for(Duration::from_millis(rng.u64(..60)));
     } else {

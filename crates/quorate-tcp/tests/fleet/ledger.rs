@@ -18,7 +18,7 @@ enum WriteResult {
 pub(crate) struct WriteLog {
     /// The lengths of the values vary up to about this size.
     max_value_bytes: usize,
-    fates: Vec<WriteResult>,
+    results: Vec<WriteResult>,
     /// The acknowledged writes, in the order of their responses.
     acknowledged: Vec<usize>,
 }
@@ -33,19 +33,19 @@ pub(crate) struct FoundKey {
 
 impl WriteLog {
     pub(crate) fn new(max_value_bytes: usize) -> Self {
-        Self { max_value_bytes, fates: Vec::new(), acknowledged: Vec::new() }
+        Self { max_value_bytes, results: Vec::new(), acknowledged: Vec::new() }
     }
 
     /// Adds a pending write of a process, and returns its command.
     pub(crate) fn add_write(&mut self, process_number: u64) -> String {
-        let write = self.fates.len();
-        self.fates.push(WriteResult::Pending(process_number));
+        let write = self.results.len();
+        self.results.push(WriteResult::Pending(process_number));
         format!("put {} {}", key(write), self.value(write))
     }
 
     /// Records the response to a write.
     pub(crate) fn record_response(&mut self, write: usize, response: &str) {
-        let fate = if let Some(revision) = response.strip_prefix("revision ") {
+        let result = if let Some(revision) = response.strip_prefix("revision ") {
             self.acknowledged.push(write);
             WriteResult::Acknowledged { revision: revision.parse().expect("invalid revision") }
         } else if response.starts_with("failed: ") {
@@ -55,20 +55,22 @@ impl WriteLog {
         } else {
             panic!("invalid response to write {write}: {response:?}")
         };
-        let before = std::mem::replace(&mut self.fates[write], fate);
+        let before = std::mem::replace(&mut self.results[write], result);
         assert!(
             matches!(before, WriteResult::Pending(_)),
-            "write {write}: {fate:?} after {before:?}"
+            "write {write}: {result:?} after {before:?}"
         );
     }
 
     /// Sets the result of all pending writes of a process to unknown, because the process has
     /// ended.
     pub(crate) fn process_ended(&mut self, process_number: u64) {
-        for fate in
-            self.fates.iter_mut().filter(|fate| **fate == WriteResult::Pending(process_number))
+        for result in self
+            .results
+            .iter_mut()
+            .filter(|result| **result == WriteResult::Pending(process_number))
         {
-            *fate = WriteResult::Unknown;
+            *result = WriteResult::Unknown;
         }
     }
 
@@ -77,7 +79,7 @@ impl WriteLog {
     }
 
     pub(crate) fn pending(&self) -> usize {
-        self.fates.iter().filter(|fate| matches!(fate, WriteResult::Pending(_))).count()
+        self.results.iter().filter(|result| matches!(result, WriteResult::Pending(_))).count()
     }
 
     /// Compares the results with all keys of a member, as it has printed them.
@@ -91,10 +93,10 @@ impl WriteLog {
             assert!(found.contains_key(write), "write {write} was acknowledged but is lost");
         }
         for (&write, found) in &found {
-            let fate = self.fates.get(write).unwrap_or_else(|| panic!("unknown write {write}"));
+            let result = self.results.get(write).unwrap_or_else(|| panic!("unknown write {write}"));
             assert_eq!(found.version, 1, "write {write} was applied more than once");
             assert_eq!(found.value, self.value(write), "write {write}");
-            match *fate {
+            match *result {
                 WriteResult::NotApplied => {
                     panic!("write {write} exists but was reported as not applied")
                 }
@@ -107,10 +109,10 @@ impl WriteLog {
     }
 
     pub(crate) fn summary(&self) -> String {
-        let count = |fate| self.fates.iter().filter(|other| **other == fate).count();
+        let count = |result| self.results.iter().filter(|other| **other == result).count();
         format!(
             "{} writes: {} acknowledged, {} not applied, {} unknown",
-            self.fates.len(),
+            self.results.len(),
             self.acknowledged.len(),
             count(WriteResult::NotApplied),
             count(WriteResult::Unknown)
@@ -143,7 +145,7 @@ fn parse(line: &str) -> (usize, FoundKey) {
 fn wrong_data_is_detected() {
     let mut ledger = WriteLog::new(100);
     for answer in ["revision 2", "failed: no leader", "unknown: timeout"] {
-        let write = ledger.fates.len();
+        let write = ledger.results.len();
         ledger.add_write(1);
         ledger.record_response(write, answer);
     }

@@ -1,6 +1,5 @@
 //! Loses the quorum of a cluster of processes, and follows the remedy that the replicas name.
 
-use crate::binary;
 use crate::workload::{FleetWorkload, MEMBERS, WorkloadOptions};
 
 const REMEDY: &str = "found a new cluster from the backup";
@@ -9,18 +8,19 @@ const REMEDY: &str = "found a new cluster from the backup";
 #[test]
 fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() {
     let settings = &["heartbeat_interval=20", "election_timeout=200", "request_timeout=1000"];
-    let options = WorkloadOptions::for_replica(binary::find("replica"), settings);
+    let options = WorkloadOptions::for_replica(settings);
     let mut cluster = FleetWorkload::new(options);
     cluster.found_with(MEMBERS);
     cluster.wait_for_health();
     cluster.run_until_acknowledged(200);
     cluster.finish_writes();
-    // The third has applied all writes when it goes down, so its backup must contain them.
+    // The third replica has applied all writes when it stops, so its backup must contain them.
     cluster.check_everything_at(2);
     cluster.stop(&[2]);
 
     cluster.kill(&[0, 1]);
-    [0, 1].into_iter().for_each(|member| cluster.delete_disk(member));
+    cluster.delete_disk(0);
+    cluster.delete_disk(1);
     cluster.restart(&[0, 1]);
     assert_all_refuse_writes(&mut cluster);
 
@@ -29,7 +29,7 @@ fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() 
         cluster.retry(|cluster| {
             let texts = [cluster.run_command(member, "status"), cluster.log(member)];
             let has_remedy = texts.iter().all(|text| text.contains(REMEDY));
-            has_remedy.then_some(()).ok_or(format!("the remedy in {texts:#?}"))
+            if has_remedy { Ok(()) } else { Err(format!("the remedy in {texts:#?}")) }
         });
     }
     assert_all_refuse_writes(&mut cluster);
@@ -41,7 +41,9 @@ fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() 
     // The path is relative to the working directories of the replicas.
     cluster.run_command(2, "backup ../backup");
     cluster.kill(&[0, 1, 2]);
-    (0..MEMBERS).for_each(|member| cluster.delete_disk(member));
+    for member in 0..MEMBERS {
+        cluster.delete_disk(member);
+    }
     cluster.restart(&[0, 1, 2]);
     cluster.try_command(0, "found ../backup").unwrap();
     cluster.is_writing = true;
@@ -56,8 +58,10 @@ fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() 
 }
 
 fn assert_all_refuse_writes(cluster: &mut FleetWorkload) {
-    let commands =
-        cluster.running().into_iter().flat_map(|it| [(it, "put refused x"), (it, "ready")]);
+    let commands = cluster
+        .running()
+        .into_iter()
+        .flat_map(|member| [(member, "put refused x"), (member, "ready")]);
     let results = cluster.try_commands(&commands.collect::<Vec<_>>());
     assert!(results.iter().all(Result::is_err), "{results:#?}");
 }

@@ -1,8 +1,22 @@
-//! Shows that a cluster looks after itself while its replicas come, go and move.
+//! Tests clusters of real processes, which are killed, upgraded, moved and copied.
+//!
+//! These tests have their own target. Among the unit tests, a starting process would briefly keep
+//! the ports and locks of other tests open.
+//!
+//! The test in this file checks that a cluster looks after itself while its replicas come, go and
+//! move. It is ignored, because it is long and needs a release build:
 //!
 //! ```sh
-//! cargo run --release -p quorate-tcp --example fleet [-- --rounds N]
+//! cargo test --release -p quorate-tcp --test fleet -- --ignored --nocapture
 //! ```
+//!
+//! | environment variable | effect |
+//! |---|---|
+//! | `QUORATE_FLEET_ROUNDS=N` | sets the number of rounds, at least 1 (default: 1) |
+//! | `QUORATE_FLEET_SEED=N` | repeats the choices of a round, but not its timing |
+//! | `QUORATE_FLEET_EVENTS=A,B` | runs only these events |
+//! | `QUORATE_FLEET_FAST=1` | shortens the timers, so that a round takes less time |
+//! | `QUORATE_FLEET_LOGS=DIR` | keeps the logs of the replicas; `DIR` is relative to the crate |
 //!
 //! The replicas are processes of `examples/replica.rs`.
 //! They use TLS, and differ only in their names and addresses. All of them receive writes and
@@ -32,14 +46,14 @@
 //! In the events with a star, no write through a staying replica may fail, and no such replica may
 //! lose its session.
 //!
-//! The table shows for each event whether it hit the leader, the time to full health, the longest
+//! The output shows for each event whether it hit the leader, the time to full health, the longest
 //! time without an acknowledged write through a running replica, the number of new Raft terms, and
 //! the number of acknowledged writes that were checked afterwards.
 //!
 //! An acknowledged write must exist, at the acknowledged revision. No write may be applied twice,
 //! and a write that was reported as not applied must not exist. Leaders of the election must not
 //! overlap, and all members must end with the same hash. Otherwise, or if an event has not healed
-//! after a minute, the program prints the logs of the replicas, and its exit code is 1.
+//! after a minute, the test prints the logs of the replicas, and fails.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -50,33 +64,30 @@
     clippy::print_stdout,
     clippy::unreachable,
     clippy::unwrap_used,
-    reason = "a program that uses processes, files and the terminal; a failed check is a panic"
+    reason = "a test that uses processes, files and the terminal; a failed check is a panic"
 )]
 
-#[cfg(test)]
 mod binary;
 mod copies;
 mod deployments;
 mod events;
-#[cfg(test)]
 mod kill;
 mod ledger;
-#[cfg(test)]
 mod lost_quorum;
 mod members;
 mod operator;
-#[cfg(test)]
 mod prompt;
-// The program of a replica, which is an example of its own.
-#[path = "../replica.rs"]
+#[expect(dead_code, reason = "the tests call `run` instead of `main`")]
+#[path = "../../examples/replica.rs"]
 mod replica;
-#[cfg(test)]
+#[expect(dead_code, reason = "the tests call `run` instead of `main`")]
+#[path = "../../examples/tcp_cluster.rs"]
+mod tcp_cluster;
 mod upgrade;
 mod workload;
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::Duration;
 use std::{env, fs};
 
@@ -84,14 +95,6 @@ use fastrand::Rng;
 
 use events::{EVENTS, FleetRound, LATE, TABLE_HEAD};
 use workload::{FleetWorkload, WorkloadOptions};
-
-const USAGE: &str = "\
-usage: fleet [OPTION]..
-  --rounds N    the number of rounds, at least 1 (default: 1)
-  --seed N      repeats the choices of a round, but not its timing
-  --events A,B  runs only these events
-  --fast        shortens the timers, so that a round takes less time
-  --logs DIR    keeps the logs of the replicas";
 
 const FAST_SETTINGS: &[&str] =
     &["heartbeat_interval=50", "election_timeout=400", "promotion_delay=200"];
@@ -106,43 +109,43 @@ struct FleetOptions {
     log_dir: Option<PathBuf>,
 }
 
-fn main() -> ExitCode {
-    let args: Vec<String> = env::args().skip(1).collect();
-    // The replicas are processes of this program too.
-    if args.first().is_some_and(|name| name.starts_with("store-")) {
-        let ended = replica::main().inspect_err(|error| eprintln!("{error}"));
-        return ended.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
-    }
-    let Some(options) = parse_options(args) else {
-        eprintln!("{USAGE}\nevents: {}", event_names().join(","));
-        return ExitCode::from(2);
-    };
-    // A panic drops the cluster, which kills its processes and deletes its files.
-    let run = || (0..options.rounds).for_each(|round| run_round(&options, round));
-    if std::panic::catch_unwind(run).is_err() {
-        return ExitCode::FAILURE;
-    }
-    println!("nothing lost, nothing doubled, and every event has healed");
-    ExitCode::SUCCESS
-}
+impl FleetOptions {
+    fn from_environment() -> Self {
+        let number = |name| {
+            let text = env::var(name).ok()?;
+            Some(text.parse::<u64>().unwrap_or_else(|error| panic!("{name}={text}: {error}")))
+        };
+        let rounds = number("QUORATE_FLEET_ROUNDS").unwrap_or(1);
+        assert!(rounds > 0, "QUORATE_FLEET_ROUNDS must be at least 1");
+        let random_seed = RandomState::new().hash_one(()) >> 32;
+        let is_fast = number("QUORATE_FLEET_FAST").is_some_and(|value| value != 0);
 
-fn parse_options(args: Vec<String>) -> Option<FleetOptions> {
-    let seed = RandomState::new().hash_one(()) >> 32;
-    let mut options =
-        FleetOptions { rounds: 1, seed, events: event_names(), settings: &[], log_dir: None };
-    let mut args = args.into_iter();
-    while let Some(option) = args.next() {
-        match option.as_str() {
-            "--rounds" => options.rounds = args.next()?.parse().ok()?,
-            "--seed" => options.seed = args.next()?.parse().ok()?,
-            "--events" => options.events = args.next()?.split(',').map(Into::into).collect(),
-            "--fast" => options.settings = FAST_SETTINGS,
-            "--logs" => options.log_dir = Some(args.next()?.into()),
-            _ => return None,
+        let known = event_names();
+        let events = match env::var("QUORATE_FLEET_EVENTS") {
+            Ok(list) => list.split(',').map(Into::into).collect(),
+            Err(_) => known.clone(),
+        };
+        for event in &events {
+            assert!(known.contains(event), "unknown event {event:?}: use {}", known.join(","));
+        }
+
+        Self {
+            rounds,
+            seed: number("QUORATE_FLEET_SEED").unwrap_or(random_seed),
+            events,
+            settings: if is_fast { FAST_SETTINGS } else { &[] },
+            log_dir: env::var_os("QUORATE_FLEET_LOGS").map(PathBuf::from),
         }
     }
-    let are_known = options.events.iter().all(|event| event_names().contains(event));
-    (are_known && options.rounds > 0).then_some(options)
+}
+
+#[test]
+#[ignore = "it is long, and needs a release build"]
+fn a_cluster_heals_after_each_event_and_loses_no_write() {
+    let options = FleetOptions::from_environment();
+    for round in 0..options.rounds {
+        run_round(&options, round);
+    }
 }
 
 fn event_names() -> Vec<String> {
@@ -151,19 +154,20 @@ fn event_names() -> Vec<String> {
 
 fn run_round(options: &FleetOptions, number: u64) {
     let seed = options.seed.wrapping_add(number);
-    println!("round {} of {}, --seed {seed}\n{TABLE_HEAD}", number + 1, options.rounds);
+    println!("round {} of {}, QUORATE_FLEET_SEED={seed}\n{TABLE_HEAD}", number + 1, options.rounds);
     let is_selected = |name: &str| options.events.iter().any(|event| event == name);
     let mut rng = Rng::with_seed(seed);
     let mut events = EVENTS;
     rng.shuffle(&mut events);
 
-    let binary = env::current_exe().expect("the path of this program is unknown");
     let log_dir = options.log_dir.as_ref().map(|dir| dir.join(seed.to_string()));
-    log_dir.iter().for_each(|dir| fs::create_dir_all(dir).expect("cannot create the directory"));
+    if let Some(dir) = &log_dir {
+        fs::create_dir_all(dir).expect("cannot create the directory");
+    }
     let cluster = FleetWorkload::new(WorkloadOptions {
         write_interval: WRITE_INTERVAL,
         log_dir,
-        ..WorkloadOptions::for_replica(binary, options.settings)
+        ..WorkloadOptions::for_replica(options.settings)
     });
     let mut round = FleetRound::start(cluster, rng, is_selected(LATE));
     for (_, event) in events.into_iter().filter(|(name, _)| is_selected(name)) {

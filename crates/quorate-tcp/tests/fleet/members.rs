@@ -43,8 +43,8 @@ impl FleetWorkload {
             });
             for member in self.running() {
                 let machine = &mut self.machines[member];
-                let is_own = |it: &&PrintedMember| {
-                    (&it.name, &it.address) == (&machine.member_name, &machine.address)
+                let is_own = |listed: &&PrintedMember| {
+                    listed.name == machine.member_name && listed.address == machine.address
                 };
                 let PrintedMember { name, id, .. } = list.iter().find(is_own).unwrap().clone();
                 let is_new = machine.id.as_ref() != Some(&id);
@@ -60,8 +60,8 @@ impl FleetWorkload {
     pub(crate) fn find_leader(&mut self) -> usize {
         self.retry(|cluster| {
             let list = cluster.list_members(cluster.running()[0]);
-            let leader = list.iter().find(|it| it.role == "leader").ok_or("a leader")?;
-            Ok(cluster.machines.iter().position(|it| it.name == leader.name).unwrap())
+            let leader = list.iter().find(|listed| listed.role == "leader").ok_or("a leader")?;
+            Ok(cluster.machines.iter().position(|machine| machine.name == leader.name).unwrap())
         })
     }
 
@@ -83,14 +83,16 @@ impl FleetWorkload {
     fn has_running_voters(&self, list: &[PrintedMember]) -> bool {
         let running = self.running();
         let is_running = |listed: &&PrintedMember| {
-            let mut machines = running.iter().map(|it| &self.machines[*it]);
-            machines.any(|it| listed.name == it.member_name && listed.address == it.address)
+            let mut machines = running.iter().map(|member| &self.machines[*member]);
+            machines.any(|machine| {
+                listed.name == machine.member_name && listed.address == machine.address
+            })
         };
         let (up, down): (Vec<_>, Vec<_>) = list.iter().partition(is_running);
-        let voters = up.iter().filter(|it| it.is_voter()).count();
+        let voters = up.iter().filter(|listed| listed.is_voter()).count();
         up.len() == running.len()
             && voters == running.len().min(MEMBERS)
-            && up.iter().all(|it| it.is_voter() || it.role.starts_with("standby"))
-            && !down.iter().any(|it| it.is_voter())
+            && up.iter().all(|listed| listed.is_voter() || listed.role.starts_with("standby"))
+            && !down.iter().any(|listed| listed.is_voter())
     }
 }

@@ -30,17 +30,21 @@ impl OperatorPorts {
     ) -> Option<JoinHandle<anyhow::Result<()>>> {
         let (name, file) = command.split_once(' ').unzip();
         let name = name.unwrap_or(command).to_owned();
-        let file = file.map(|it| dir.join(it));
-        let tls = ["ready", "found", "backup"].contains(&&*name).then(|| tls.clone())?;
+        let file = file.map(|file| dir.join(file));
+        if !["ready", "found", "backup"].contains(&&*name) {
+            return None;
+        }
+        let tls = tls.clone();
         Some(thread::spawn(move || {
             if name == "ready" {
                 return self.probe();
             }
-            let node = quorate_tcp::administer([self.clients.to_string()], Some(&tls))?.remove(0).1;
+            let (_, admin) =
+                quorate_tcp::administer([self.clients.to_string()], Some(&tls))?.remove(0);
             match file {
-                Some(file) if name == "backup" => node.backup(File::create(file)?)?,
-                Some(file) => node.found_from(File::open(&file)?, file.metadata()?.len())?,
-                None => node.found()?,
+                Some(file) if name == "backup" => admin.backup(File::create(file)?)?,
+                Some(file) => admin.found_from(File::open(&file)?, file.metadata()?.len())?,
+                None => admin.found()?,
             }
             Ok(())
         }))

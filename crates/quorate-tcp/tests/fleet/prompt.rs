@@ -1,6 +1,5 @@
 //! Changes the members of a cluster through the prompt of `examples/tcp_cluster.rs`.
 
-use crate::binary;
 use crate::workload::{FleetWorkload, MEMBERS, WorkloadOptions};
 
 #[test]
@@ -13,8 +12,9 @@ fn the_prompt_changes_the_members() {
         "promotion_delay=100ms",
     ];
     let mut cluster = FleetWorkload::new(WorkloadOptions {
+        example: "tcp_cluster",
         arguments: |address, seeds| vec![format!("address={address}"), format!("seeds={seeds:?}")],
-        ..WorkloadOptions::for_replica(binary::find("tcp_cluster"), settings)
+        ..WorkloadOptions::for_replica(settings)
     });
     cluster.found_with(MEMBERS + 1);
     cluster.wait_for_voters();

@@ -11,6 +11,7 @@ use quorate_tcp::internals::{
     ProcessCluster, ProcessOutput, ProcessSignal, TestAuthority, reserve_port,
 };
 
+use super::binary;
 use super::ledger::WriteLog;
 use super::operator::OperatorPorts;
 
@@ -29,8 +30,8 @@ const ADDRESSES: usize = 9;
 
 /// The program of the replicas, and their load.
 pub(crate) struct WorkloadOptions {
-    /// A program that behaves like `examples/replica.rs`.
-    pub(crate) binary: PathBuf,
+    /// The name of an example that responds to commands like `examples/replica.rs`.
+    pub(crate) example: &'static str,
     /// Returns the arguments between the name and the settings, for an address and the seeds.
     pub(crate) arguments: fn(&str, &[String]) -> Vec<String>,
     pub(crate) settings: &'static [&'static str],
@@ -43,9 +44,9 @@ pub(crate) struct WorkloadOptions {
 
 impl WorkloadOptions {
     /// Returns the options for `examples/replica.rs` under full load.
-    pub(crate) fn for_replica(binary: PathBuf, settings: &'static [&'static str]) -> Self {
+    pub(crate) fn for_replica(settings: &'static [&'static str]) -> Self {
         Self {
-            binary,
+            example: "replica",
             arguments: |address, seeds| vec![address.to_owned(), seeds.join(",")],
             settings,
             max_value_bytes: 100,
@@ -73,7 +74,7 @@ pub(crate) struct FleetWorkload {
     pub(crate) errors: Vec<String>,
     /// The token with which a leader of the election has written, by revision.
     jobs: BTreeMap<u64, u64>,
-    /// Whether a running replica has written as the leader since the last one was stopped.
+    /// Whether a running replica has written as the election's leader since the last kill or stop.
     has_job_leader: bool,
     /// The indented lines in the output of the last `run_command`.
     items: Vec<String>,
@@ -81,8 +82,10 @@ pub(crate) struct FleetWorkload {
     responses: BTreeMap<(usize, String), String>,
     /// The certificates of the replicas.
     authority: TestAuthority,
-    /// The certificate of the operator, and its authority.
-    operator: (Tls, TestAuthority),
+    /// The certificate of the operator.
+    operator_tls: Tls,
+    /// Owns the directory from which `operator_tls` reads its files.
+    _operator_authority: TestAuthority,
 }
 
 /// A replica, which may be running.
@@ -92,7 +95,7 @@ pub(crate) struct Machine {
     pub(crate) member_name: String,
     /// The settings in addition to those of all replicas.
     pub(crate) settings: Vec<String>,
-    /// Whether it receives no writes, and the cluster is healthy without it.
+    /// Whether the replica receives no writes, and the checks of health ignore it.
     pub(crate) is_stray: bool,
     /// The address for the next start.
     pub(crate) address: String,
@@ -106,7 +109,7 @@ pub(crate) struct Machine {
 struct RunningReplica {
     process_number: u64,
     is_open: bool,
-    /// Without these, the program reads the requests of an operator from its input too.
+    /// `None` if the example has no such ports, and reads an operator's requests from its input.
     ports: Option<OperatorPorts>,
     pending_writes: usize,
     next_write_at: Instant,
@@ -134,7 +137,8 @@ impl FleetWorkload {
             has_job_leader: false,
             items: Vec::new(),
             responses: BTreeMap::new(),
-            operator: (operators.read("operator", &authority), operators),
+            operator_tls: operators.read("operator", &authority),
+            _operator_authority: operators,
             authority,
             options,
         }
@@ -206,7 +210,7 @@ impl FleetWorkload {
             self.processes.process(&self.machines[member].name).close_input();
         }
         self.run_until("the end of replicas", |cluster| {
-            members.iter().all(|it| cluster.machines[*it].running.is_none())
+            members.iter().all(|member| cluster.machines[*member].running.is_none())
         });
         self.has_job_leader = false;
     }
@@ -240,8 +244,10 @@ impl FleetWorkload {
     pub(crate) fn run_until_all_write(&mut self) {
         let since = Some(Instant::now());
         self.run_until("a write through each replica", |cluster| {
-            let machines = cluster.machines.iter().filter(|it| !it.is_stray);
-            machines.filter_map(|it| it.running.as_ref()).all(|it| it.last_write_at > since)
+            let machines = cluster.machines.iter().filter(|machine| !machine.is_stray);
+            machines
+                .filter_map(|machine| machine.running.as_ref())
+                .all(|replica| replica.last_write_at > since)
         });
     }
 
@@ -317,13 +323,15 @@ impl FleetWorkload {
         let mut requests = BTreeMap::new();
         for &(member, command) in commands {
             self.run_until("the start of a replica", |cluster| {
-                cluster.machines[member].running.as_ref().is_some_and(|it| it.is_open)
+                cluster.machines[member].running.as_ref().is_some_and(|replica| replica.is_open)
             });
             let Machine { name, running, .. } = &self.machines[member];
-            let ports = running.as_ref().and_then(|it| it.ports);
+            let ports = running.as_ref().and_then(|replica| replica.ports);
             let dir = self.processes.dir(name);
-            match ports.and_then(|ports| ports.start(command, &self.operator.0, &dir)) {
-                Some(request) => drop(requests.insert((member, command.to_owned()), request)),
+            match ports.and_then(|ports| ports.start(command, &self.operator_tls, &dir)) {
+                Some(request) => {
+                    requests.insert((member, command.to_owned()), request);
+                }
                 None => self.processes.process(name).send_line(command),
             }
         }
@@ -333,7 +341,7 @@ impl FleetWorkload {
                 let result = request.join().expect("the request has panicked");
                 return result
                     .map(|()| String::new())
-                    .map_err(|it| format!("{command}, but got {it}"));
+                    .map_err(|error| format!("{command}, but got {error}"));
             }
             let key = (member, command.split(' ').take(2).collect::<Vec<_>>().join(" "));
             self.run_until(command, |cluster| cluster.responses.contains_key(&key));
@@ -361,13 +369,13 @@ impl FleetWorkload {
     /// Returns the positions of the replicas that are running, and are not stray.
     pub(crate) fn running(&self) -> Vec<usize> {
         let is_running = |machine: &Machine| machine.running.is_some() && !machine.is_stray;
-        (0..self.machines.len()).filter(|it| is_running(&self.machines[*it])).collect()
+        (0..self.machines.len()).filter(|member| is_running(&self.machines[*member])).collect()
     }
 
     /// Returns the addresses at which no replica is running.
     pub(crate) fn free_addresses(&self) -> Vec<String> {
-        let running = self.machines.iter().filter(|it| it.running.is_some());
-        let used: Vec<_> = running.map(|it| &it.address).collect();
+        let running = self.machines.iter().filter(|machine| machine.running.is_some());
+        let used: Vec<_> = running.map(|machine| &machine.address).collect();
         self.addresses.iter().filter(|address| !used.contains(address)).cloned().collect()
     }
 
@@ -404,8 +412,12 @@ impl FleetWorkload {
     /// Sends the writes that are due, and handles an event if one arrives soon.
     fn step(&mut self, until: Instant) {
         let now = Instant::now();
-        for Machine { name, running, .. } in self.machines.iter_mut().filter(|it| !it.is_stray) {
-            let Some(replica) = running.as_mut().filter(|it| self.is_writing && it.is_open) else {
+        for Machine { name, running, .. } in
+            self.machines.iter_mut().filter(|machine| !machine.is_stray)
+        {
+            let Some(replica) =
+                running.as_mut().filter(|replica| self.is_writing && replica.is_open)
+            else {
                 continue;
             };
             let process = self.processes.process(name);
@@ -425,14 +437,16 @@ impl FleetWorkload {
     }
 
     fn handle(&mut self, output: &ProcessOutput) {
-        let member = self.machines.iter().position(|it| it.name == output.name).unwrap();
+        let member = self.machines.iter().position(|machine| machine.name == output.name).unwrap();
         if let Some(line) = &output.line {
             // Output of a killed process still counts, because a client could have received it.
-            return self.handle_line(member, output, line);
+            self.handle_line(member, output, line);
+            return;
         }
         self.ledger.process_ended(output.process_number);
         let Machine { name, running, .. } = &mut self.machines[member];
-        if running.take_if(|it| it.process_number == output.process_number).is_some() {
+        if running.as_ref().is_some_and(|replica| replica.process_number == output.process_number) {
+            *running = None;
             assert!(self.processes.process(name).is_input_closed(), "{name} has ended");
             self.processes.stop(name);
         }
@@ -441,11 +455,12 @@ impl FleetWorkload {
     fn handle_line(&mut self, member: usize, output: &ProcessOutput, line: &str) {
         // The lines of a list are indented, and their values may contain anything.
         if line.starts_with("  ") {
-            return self.items.push(line.to_owned());
+            self.items.push(line.to_owned());
+            return;
         }
         let Some((command, response)) = line.split_once(": ") else { return };
         let replica = self.machines[member].running.as_mut();
-        let replica = replica.filter(|it| it.process_number == output.process_number);
+        let replica = replica.filter(|replica| replica.process_number == output.process_number);
         if let Some(write) = command.strip_prefix("put w/") {
             self.ledger.record_response(write.parse().expect("invalid write number"), response);
             if is_error(response)
@@ -454,25 +469,30 @@ impl FleetWorkload {
             {
                 self.errors.push(format!("{}: {response}", output.name));
             }
-            let own = replica.map(|replica| {
+            let mut times = vec![&mut self.last_write_at];
+            if let Some(replica) = replica {
                 replica.pending_writes -= 1;
-                &mut replica.last_write_at
-            });
-            let times = own.into_iter().chain([&mut self.last_write_at]);
-            for last in times.filter(|_| !is_error(response)) {
+                times.push(&mut replica.last_write_at);
+            }
+            if is_error(response) {
+                return;
+            }
+            for last in times {
                 let pause = last.map(|last| output.at.saturating_duration_since(last));
                 self.longest_pause = self.longest_pause.max(pause.unwrap_or_default());
                 *last = (*last).max(Some(output.at));
             }
         } else if command == "job" {
             let (token, revision) = response.split_once(' ').expect("invalid job");
-            let [token, revision] = [token, revision].map(|it| it.parse().expect("invalid job"));
+            let [token, revision] =
+                [token, revision].map(|text| text.parse().expect("invalid job"));
             self.jobs.insert(revision, token);
             self.has_job_leader |= replica.is_some();
         } else if command.ends_with(" is open") {
-            replica
-                .into_iter()
-                .for_each(|it| (it.is_open, it.ports) = (true, OperatorPorts::parse(response)));
+            if let Some(replica) = replica {
+                replica.is_open = true;
+                replica.ports = OperatorPorts::parse(response);
+            }
         } else {
             self.responses.insert((member, command.to_owned()), response.to_owned());
         }
@@ -481,14 +501,12 @@ impl FleetWorkload {
     /// Returns the command of a replica.
     fn command(&self, member: usize) -> Command {
         let Machine { member_name, address, settings, .. } = &self.machines[member];
-        let mut command = Command::new(&self.options.binary);
-        command
-            .arg(member_name)
-            .args((self.options.arguments)(address, &self.addresses))
-            .args(self.options.settings)
-            .args(settings)
-            .env("TLS_DIR", self.authority.dir())
-            .env("PORTS", ["127.0.0.1:0"; 3].join(","));
+        let mut arguments = vec![member_name.clone()];
+        arguments.extend((self.options.arguments)(address, &self.addresses));
+        arguments.extend(self.options.settings.iter().copied().map(str::to_owned));
+        arguments.extend_from_slice(settings);
+        let mut command = binary::command(self.options.example, &arguments);
+        command.env("TLS_DIR", self.authority.dir()).env("PORTS", ["127.0.0.1:0"; 3].join(","));
         command
     }
 

@@ -81,12 +81,12 @@ proptest! {
                 }
                 CacheTestOp::Delete(start, end) => {
                     store.delete(key(*start)..key(*end)).wait().unwrap();
-                    model.retain(|it, _| !(*it >= key(*start) && *it < key(*end)));
+                    model.retain(|stored, _| !(key(*start)..key(*end)).contains(stored));
                 }
                 CacheTestOp::Puts(numbers, value) => {
-                    let puts = numbers.iter().map(|it| TxnOp::put(key(*it), vec![*value]));
+                    let puts = numbers.iter().map(|number| TxnOp::put(key(*number), vec![*value]));
                     store.txn().then(puts.collect::<Vec<_>>()).wait().unwrap();
-                    model.extend(numbers.iter().map(|it| (key(*it), vec![*value])));
+                    model.extend(numbers.iter().map(|number| (key(*number), vec![*value])));
                 }
                 CacheTestOp::Compact => {
                     // Fails if the revision is compacted already, which is fine here.

@@ -34,7 +34,7 @@ fn changes_during_the_read_are_not_missed() {
     let mut call = pin!(store.watch("a").list());
     let context = &mut Context::from_waker(std::task::Waker::noop());
     assert!(call.as_mut().poll(context).is_pending());
-    let kept = node.take_held();
+    let held = node.take_held();
     node.set_mode(FakeMode::RespondOnLogIo);
     for value in ["x", "y"] {
         put(&store, "a", value);
@@ -42,7 +42,7 @@ fn changes_during_the_read_are_not_missed() {
     store.compact(rev(5)).wait().unwrap();
     assert_eq!(node.watch_hub().oldest_unread(rev(0)), Some(rev(4)));
     node.collect_garbage(0);
-    node.hold(kept);
+    node.hold(held);
     node.respond();
     let Poll::Ready(Ok(mut listing)) = call.as_mut().poll(context) else { panic!("no listing") };
     assert_eq!((listing.header.revision, listing.watcher.created_revision()), (rev(5), rev(3)));
@@ -73,7 +73,9 @@ fn relist_resumes_after_a_compaction() {
     scoped.delete("new").wait().unwrap();
     let line = "7: (7,0) new=2 create 6 version 2 was (6,0) new=1 create 6 version 1";
     let mut lines = drain(&mut listing.watcher);
-    lines.iter_mut().for_each(|line| *line = line.replacen("9: ", "7: ", 1));
+    for line in &mut lines {
+        *line = line.replacen("9: ", "7: ", 1);
+    }
     assert_eq!(lines, [line], "the options of the old watcher apply");
     node.notify_watchers(Instant::default().after(every));
     assert_eq!(drain(&mut listing.watcher), [""; 0], "no progress after an interval with events");

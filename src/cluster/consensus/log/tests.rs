@@ -22,7 +22,9 @@ fn small_data_is_copied_into_shared_pages() {
     let entries = lengths.map(|length| entry_of(length as u64, vec![7; length]));
     let mut tail = EntryBlocks::default();
     for _ in 0..EntryPages::PAGE_BYTES / EntryPages::LARGE_BYTES {
-        entries.iter().for_each(|entry| tail.push(entry));
+        for entry in &entries {
+            tail.push(entry);
+        }
     }
     let data: Vec<&Bytes> =
         tail.blocks.iter().flat_map(|block| &block.entries).map(|entry| &entry.data).collect();
@@ -53,14 +55,14 @@ proptest! {
     ) {
         let end = first + len;
         let mut tail: EntryBlocks = (first..end).map(entry).collect();
-        let [cut, drop, probe] = cuts.map(|cut| cut.index(8_000) as u64);
+        let [cut, first_kept, probe] = cuts.map(|cut| cut.index(8_000) as u64);
         tail.truncate(cut);
         let end = end.min(cut).max(first);
-        let removed = tail.take_before(drop);
-        let begin = drop.clamp(first, end);
+        let removed = tail.take_before(first_kept);
+        let begin = first_kept.clamp(first, end);
         prop_assert_eq!(indexes(removed.iter()), (first..begin).collect::<Vec<_>>());
         prop_assert_eq!(indexes(tail.iter()), (begin..end).collect::<Vec<_>>());
-        prop_assert!(tail.iter().all(|it| *it == entry(it.index.get())));
+        prop_assert!(tail.iter().all(|kept| *kept == entry(kept.index.get())));
         for part in [&removed, &tail] {
             prop_assert_eq!(part.bytes, part.iter().map(Entry::log_bytes).sum::<u64>());
         }
@@ -71,7 +73,7 @@ proptest! {
         let found = tail.get(probe).map(|entry| entry.index.get());
         prop_assert_eq!(found, (begin..end).contains(&probe).then_some(probe));
         prop_assert_eq!(tail.is_empty(), begin == end);
-        let ends = [tail.first(), tail.last()].map(|it| it.map(|entry| entry.index.get()));
+        let ends = [tail.first(), tail.last()].map(|end| end.map(|entry| entry.index.get()));
         let expected = (begin < end).then(|| [begin, end - 1]);
         prop_assert_eq!(ends, expected.map_or([None; 2], |ends| ends.map(Some)));
     }

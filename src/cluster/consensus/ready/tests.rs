@@ -21,17 +21,19 @@ fn empty_ready_is_durable_with_earlier_readies() {
         tracker.hold(number, message_to(number));
         match number {
             3 | 6 => tracker.add_write(number, None),
-            _ if tracker.is_idle() => drop(tracker.handle_sync(number)),
+            _ if tracker.is_idle() => {
+                tracker.handle_sync(number);
+            }
             _ => {}
         }
     }
     assert_eq!(release(&mut tracker), [1, 2]);
     assert!(!tracker.is_durable(tracker.last_vote_change()));
-    assert_eq!(tracker.handle_sync(3).map(|settled| settled.upto), Some(5));
+    assert_eq!(tracker.handle_sync(3).map(|progress| progress.upto), Some(5));
     assert_eq!(release(&mut tracker), [3, 4, 5]);
     assert!(tracker.is_durable(tracker.last_vote_change()) && !tracker.is_idle());
     assert!(tracker.handle_sync(3).is_none());
-    assert_eq!(tracker.handle_sync(6).map(|settled| settled.upto), Some(7));
+    assert_eq!(tracker.handle_sync(6).map(|progress| progress.upto), Some(7));
     assert_eq!(release(&mut tracker), [6, 7]);
     assert!(tracker.is_idle());
 }
@@ -68,7 +70,7 @@ fn one_sync_of_two_installs_reports_the_newer_one() {
         tracker.add_write(number, Some(metadata(number * 10)));
     }
     assert!(tracker.is_installing());
-    let settled = tracker.handle_sync(2).unwrap();
-    assert_eq!((settled.upto, settled.install), (2, Some(metadata(20))));
+    let progress = tracker.handle_sync(2).unwrap();
+    assert_eq!((progress.upto, progress.install), (2, Some(metadata(20))));
     assert!(!tracker.is_installing());
 }

@@ -1,7 +1,7 @@
 //! Random schedules of faults and membership changes (R7, R8, R12).
 //!
-//! Simulated clusters (`crates/quorate-sim`) cannot change their members yet, so this test needs
-//! its own harness. At the end of each seed the cluster must recover.
+//! The test drives consensus alone (`harness.rs`), so it can also propose changes that the layers
+//! above would refuse. At the end of each seed the cluster must recover.
 #![expect(clippy::cast_possible_truncation, reason = "the random numbers are small")]
 
 use super::harness::*;
@@ -72,6 +72,7 @@ impl RandomSchedule {
             50..55 => {
                 let id = self.pick(&up);
                 let to = self.pick(&up);
+                // Here and below, a refusal is a valid outcome of a random call.
                 let _ = cluster.consensus(id).transfer_leadership(NodeId::new(to));
                 cluster.execute_effects(id);
             }
@@ -121,7 +122,8 @@ impl RandomSchedule {
         if cluster.network.is_empty() {
             // No packet is in flight, so let a member tick.
             let id = self.pick(&cluster.running_nodes());
-            return cluster.tick(id);
+            cluster.tick(id);
+            return;
         }
         // Usually deliver one of the oldest packets, but sometimes any packet.
         let window = if self.rng.below(100) < 80 { 3 } else { cluster.network.len() as u64 };
@@ -167,10 +169,9 @@ impl RandomSchedule {
 /// caught up.
 fn recover(cluster: &mut ConsensusCluster) {
     cluster.cut_links.clear();
-    cluster
-        .running_nodes()
-        .into_iter()
-        .for_each(|id| cluster.consensus(id).set_disk_overdue(false));
+    for id in cluster.running_nodes() {
+        cluster.consensus(id).set_disk_overdue(false);
+    }
     for id in cluster.nodes.keys().copied().collect::<Vec<_>>() {
         if cluster.nodes[&id].consensus.is_none() {
             cluster.restart(id);
@@ -190,7 +191,7 @@ fn recover(cluster: &mut ConsensusCluster) {
         {
             let round = cluster.read(leader);
             cluster.settle();
-            assert!(cluster.nodes[&leader].reads.iter().any(|(r, _)| Some(*r) == round));
+            assert!(cluster.nodes[&leader].reads.iter().any(|(ready, _)| Some(*ready) == round));
             return;
         }
     }
@@ -238,8 +239,8 @@ fn random_schedules_keep_all_invariants() {
             );
         }
         terms += cluster.terms_with_leader();
-        installs += cluster.nodes.values().map(|n| n.installs).sum::<usize>();
-        reads += cluster.nodes.values().map(|n| n.reads.len()).sum::<usize>();
+        installs += cluster.nodes.values().map(|node| node.installs).sum::<usize>();
+        reads += cluster.nodes.values().map(|node| node.reads.len()).sum::<usize>();
         joint += cluster.joint_configurations();
     }
 

@@ -79,7 +79,7 @@ fn a_truncated_or_extended_message_is_malformed() {
 #[test]
 fn only_small_messages_are_urgent() {
     let urgent: Vec<_> =
-        one_message_of_each_kind().iter().map(|m| m.lane() == Lane::Urgent).collect();
+        one_message_of_each_kind().iter().map(|message| message.lane() == Lane::Urgent).collect();
     assert_eq!(urgent, [false, false, true, true, true, true, true, true, true]);
 }
 
@@ -110,7 +110,8 @@ fn raft_messages_and_changes_of_the_configuration_match_their_fixtures() {
         incarnation: Incarnation::new(3),
         max_message_bytes: 1 << 20,
     };
-    let seal = |it| EnvelopeBody::Raft(it).seal(&from, NodeId::new(4), Incarnation::new(5));
+    let seal =
+        |message| EnvelopeBody::Raft(message).seal(&from, NodeId::new(4), Incarnation::new(5));
     assert_fixture("raft-messages", one_message_of_each_kind().into_iter().map(seal));
 
     let [a, b, c] = [7, 8, u64::MAX].map(NodeId::new);

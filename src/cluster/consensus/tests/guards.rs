@@ -11,8 +11,9 @@ fn a_lone_voter_waits_for_its_disk_before_it_campaigns() {
     assert_eq!(cluster.nodes[&1].disk.pending_writes.len(), 1);
     // A message of a later term makes member 1 a follower, before the end of its log is durable.
     let term = cluster.status(1).term.get() + 1;
-    let m = eraftpb::Message { msg_type: MessageType::MsgHeartbeat, term, ..Default::default() };
-    cluster.consensus(1).step(NodeId::new(2), Message(m)).unwrap();
+    let message =
+        eraftpb::Message { msg_type: MessageType::MsgHeartbeat, term, ..Default::default() };
+    cluster.consensus(1).step(NodeId::new(2), Message(message)).unwrap();
     cluster.execute_effects(1);
     for _ in 0..50 {
         cluster.tick(1);
@@ -111,7 +112,12 @@ fn an_invalid_committed_conf_change_has_no_effect() {
     let steps = [1, 2, 3].map(|id| ConfStep::Remove(NodeId::new(id)));
     propose_unchecked(&mut cluster, 1, &steps).unwrap();
     cluster.settle();
-    assert!(cluster.nodes.values().all(|n| n.applied == 3 && n.conf == conf_of(&[1, 2, 3], &[])));
+    assert!(
+        cluster
+            .nodes
+            .values()
+            .all(|node| node.applied == 3 && node.conf == conf_of(&[1, 2, 3], &[]))
+    );
     cluster.consensus(1).propose_conf_change(&[ConfStep::Remove(NodeId::new(3))]).unwrap();
 }
 
@@ -132,18 +138,21 @@ fn a_conf_change_that_the_crate_has_encoded_is_decoded() {
 /// DUR-23
 #[test]
 fn a_full_member_receives_the_same_entries_four_times_in_an_election_timeout() {
-    use crate::cluster::replication::disk::{DiskRoom, limit_repetitions};
+    use crate::cluster::replication::disk::{DiskReport, DiskRoom, limit_repetitions};
 
     let mut cx = crate::cluster::replication::context::tests::context();
     let to = crate::NodeId::new(3);
-    let has_entries = |index: &u64| {
+    let mut sent = Vec::new();
+    for index in [5; 99].into_iter().chain([6, 7]) {
         let mut append = super::super::Message(raft::eraftpb::Message::default());
-        append.0.entries.push_default().index = *index;
+        append.0.entries.push_default().index = index;
         cx.now = cx.now.after(cx.settings.election / 100);
-        cx.peers.by_id.get_mut(&to).unwrap().disk_report = Some((DiskRoom::Cleanup, cx.now));
+        cx.peers.by_id.get_mut(&to).unwrap().disk_report =
+            Some(DiskReport { room: DiskRoom::Cleanup, reported_at: cx.now });
         limit_repetitions(&mut cx, to, &mut append);
-        append.first_index().is_some()
-    };
-    let sent: Vec<_> = [5; 99].into_iter().chain([6, 7]).filter(has_entries).collect();
+        if append.first_index().is_some() {
+            sent.push(index);
+        }
+    }
     assert_eq!(sent, [5, 5, 5, 5, 6, 7]);
 }

@@ -25,7 +25,7 @@ pub(super) struct ConsensusDisk {
 
 impl ConsensusDisk {
     fn last(&self) -> u64 {
-        self.entries.last().map_or(self.metadata.index, |e| e.index).get()
+        self.entries.last().map_or(self.metadata.index, |entry| entry.index).get()
     }
 
     fn write(&mut self, write: LogWrite) {
@@ -34,7 +34,7 @@ impl ConsensusDisk {
             self.entries.clear();
         }
         if let Some(first) = write.entries.first() {
-            self.entries.retain(|e| e.index < first.index);
+            self.entries.retain(|entry| entry.index < first.index);
             assert_eq!(self.last() + 1, first.index.get(), "entries on disk are not contiguous");
             self.entries.extend(write.entries);
         }
@@ -54,6 +54,7 @@ pub(super) struct ConsensusNode {
     pub(super) boot: u64,
     /// Open read rounds, with the highest index committed anywhere when they started.
     pub(super) rounds: BTreeMap<u64, u64>,
+    /// The confirmed read rounds, each with its index.
     pub(super) reads: Vec<(u64, u64)>,
     pub(super) reads_lost: usize,
     pub(super) snapshot_requests: usize,
@@ -172,7 +173,7 @@ impl ConsensusCluster {
     }
 
     pub(super) fn running_nodes(&self) -> Vec<u64> {
-        self.nodes.iter().filter(|(_, n)| n.consensus.is_some()).map(|(id, _)| *id).collect()
+        self.nodes.iter().filter(|(_, node)| node.consensus.is_some()).map(|(id, _)| *id).collect()
     }
 
     /// Returns the leader with the highest term.
@@ -187,7 +188,9 @@ impl ConsensusCluster {
         node.consensus = None;
         node.rounds.clear();
         let queue = std::mem::take(&mut node.disk.pending_writes);
-        queue.into_iter().take(keep).for_each(|write| node.disk.write(write));
+        for write in queue.into_iter().take(keep) {
+            node.disk.write(write);
+        }
     }
 
     pub(super) fn restart(&mut self, id: u64) {
@@ -239,7 +242,9 @@ impl ConsensusCluster {
         let writes: Vec<_> =
             disk.pending_writes.drain(..count.min(disk.pending_writes.len())).collect();
         let Some(ticket) = writes.last().map(|write| write.ticket) else { return };
-        writes.into_iter().for_each(|write| disk.write(write));
+        for write in writes {
+            disk.write(write);
+        }
         self.consensus(id).persisted(ticket);
         self.execute_effects(id);
     }
@@ -250,9 +255,11 @@ impl ConsensusCluster {
     pub(super) fn snapshot(&mut self, id: u64, keep: u64) {
         let committed_entries = &self.committed_entries;
         let node = self.nodes.get_mut(&id).unwrap();
-        let Some(term) = committed_entries.get(&node.applied).map(|e| e.term.get()) else { return };
+        let Some(term) = committed_entries.get(&node.applied).map(|entry| entry.term.get()) else {
+            return;
+        };
         let metadata = metadata_at(node.applied, term, node.conf.clone());
-        node.disk.entries.retain(|e| e.index > metadata.index);
+        node.disk.entries.retain(|entry| entry.index > metadata.index);
         node.disk.metadata = metadata.clone();
         let consensus = node.consensus.as_mut().unwrap();
         consensus.compact(Index::new(metadata.index.get().saturating_sub(keep)));
@@ -264,8 +271,9 @@ impl ConsensusCluster {
     pub(super) fn deliver(&mut self, at: usize, arrives: bool) {
         let packet = self.network.remove(at);
         let cut = self.cut_links.contains(&(packet.from, packet.to));
-        let arrives =
-            arrives && !cut && self.nodes.get(&packet.to).is_some_and(|n| n.consensus.is_some());
+        let arrives = arrives
+            && !cut
+            && self.nodes.get(&packet.to).is_some_and(|node| node.consensus.is_some());
         if arrives {
             self.receive(&packet);
         }
@@ -361,33 +369,37 @@ impl ConsensusCluster {
 
     /// Sends a message, after checking that everything it promises is durable (R2, R4).
     fn send(&mut self, id: u64, to: u64, message: &Message) {
-        let m = &message.0;
+        let raw = &message.0;
         let disk = &self.nodes[&id].disk;
         let term = disk.hard_state.term.get();
         let vote = disk.hard_state.vote.get();
-        assert!(m.from == id && m.to == to && to != id);
-        let has_voted_for = |candidate| term > m.term || (term == m.term && vote == candidate);
-        let is_durable = match m.msg_type {
-            MessageType::MsgAppendResponse if !m.reject => {
-                m.index <= disk.max_durable && m.term <= term
+        assert!(raw.from == id && raw.to == to && to != id);
+        let has_voted_for = |candidate| term > raw.term || (term == raw.term && vote == candidate);
+        let is_durable = match raw.msg_type {
+            MessageType::MsgAppendResponse if !raw.reject => {
+                raw.index <= disk.max_durable && raw.term <= term
             }
-            MessageType::MsgRequestVoteResponse if !m.reject => has_voted_for(to),
+            MessageType::MsgRequestVoteResponse if !raw.reject => has_voted_for(to),
             MessageType::MsgRequestVote => has_voted_for(id),
             // A pre-vote request contains the next term.
-            MessageType::MsgRequestPreVote => m.term <= term + 1,
+            MessageType::MsgRequestPreVote => raw.term <= term + 1,
             MessageType::MsgRequestPreVoteResponse => true,
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
                 has_voted_for(id)
             }
-            _ => m.term <= term,
+            _ => raw.term <= term,
         };
-        assert!(is_durable, "{id} promises data that is not durable: {m:?}; {:?}", disk.hard_state);
+        assert!(
+            is_durable,
+            "{id} promises data that is not durable: {raw:?}; {:?}",
+            disk.hard_state
+        );
         let mut bytes = BytesMut::new();
         message.encode(&mut bytes);
-        let kind = m.msg_type;
+        let kind = raw.msg_type;
         let bytes = bytes.freeze();
         let snapshot = (kind == MessageType::MsgSnapshot)
-            .then(|| Message(eraftpb::Message { from: 0, to: 0, ..m.clone() }));
+            .then(|| Message(eraftpb::Message { from: 0, to: 0, ..raw.clone() }));
         self.network.push(ConsensusPacket { from: id, to, kind, bytes, snapshot });
     }
 
@@ -402,7 +414,9 @@ impl ConsensusCluster {
             if busy.is_empty() && self.network.is_empty() {
                 return;
             }
-            busy.into_iter().for_each(|id| self.sync(id, usize::MAX));
+            for id in busy {
+                self.sync(id, usize::MAX);
+            }
             for _ in 0..self.network.len() {
                 self.deliver(0, true);
             }
@@ -441,7 +455,9 @@ impl ConsensusCluster {
     /// Ticks all members `ticks` times, and settles the cluster after each round.
     pub(super) fn run(&mut self, ticks: usize) {
         for _ in 0..ticks {
-            self.running_nodes().into_iter().for_each(|id| self.tick(id));
+            for id in self.running_nodes() {
+                self.tick(id);
+            }
             self.settle();
         }
     }
@@ -462,7 +478,11 @@ impl ConsensusCluster {
 
     /// Returns the packets of `kind` in flight to `to`.
     pub(super) fn packets(&self, kind: MessageType, to: u64) -> Vec<ConsensusPacket> {
-        self.network.iter().filter(|p| p.kind == kind && p.to == to).cloned().collect()
+        self.network
+            .iter()
+            .filter(|packet| packet.kind == kind && packet.to == to)
+            .cloned()
+            .collect()
     }
 
     pub(super) fn terms_with_leader(&self) -> usize {

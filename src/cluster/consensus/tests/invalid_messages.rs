@@ -35,61 +35,61 @@ fn entry(index: u64, term: u64) -> Entry {
 }
 
 fn append(term: u64, at: (u64, u64), entries: Vec<Entry>) -> eraftpb::Message {
-    let mut m = eraftpb::Message { index: at.0, log_term: at.1, ..message(MsgAppend, term) };
-    m.set_entries(entries.into());
-    m
+    let mut received = eraftpb::Message { index: at.0, log_term: at.1, ..message(MsgAppend, term) };
+    received.set_entries(entries.into());
+    received
 }
 
 fn snapshot(term: u64, metadata: &SnapshotMetadata) -> eraftpb::Message {
-    let mut m = message(MsgSnapshot, term);
-    m.set_snapshot(log::snapshot_to_raft(metadata));
-    m
+    let mut received = message(MsgSnapshot, term);
+    received.set_snapshot(log::snapshot_to_raft(metadata));
+    received
 }
 
-/// Passes `m` from member `from` to member `at`, and drains the effects.
+/// Passes `received` from member `from` to member `at`, and drains the effects.
 fn step(
     cluster: &mut ConsensusCluster,
     at: u64,
     from: u64,
-    m: eraftpb::Message,
+    received: eraftpb::Message,
 ) -> Result<(), StepError> {
-    let done = cluster.consensus(at).step(NodeId::new(from), Message(m));
+    let done = cluster.consensus(at).step(NodeId::new(from), Message(received));
     let mut out = VecDeque::new();
     cluster.consensus(at).drain(&mut out).unwrap();
     done
 }
 
 #[track_caller]
-fn assert_invalid(at: u64, from: u64, m: eraftpb::Message, why: &str) {
-    match step(&mut cluster(), at, from, m) {
+fn assert_invalid(at: u64, from: u64, received: eraftpb::Message, why: &str) {
+    match step(&mut cluster(), at, from, received) {
         Err(StepError::Invalid(reason)) => assert!(reason.contains(why), "{reason}"),
         other => panic!("{other:?}"),
     }
 }
 
 #[track_caller]
-fn assert_fatal(at: u64, from: u64, m: eraftpb::Message, why: &str) {
-    match step(&mut cluster(), at, from, m) {
+fn assert_fatal(at: u64, from: u64, received: eraftpb::Message, why: &str) {
+    match step(&mut cluster(), at, from, received) {
         Err(StepError::Fatal(reason)) => assert!(reason.contains(why), "{reason}"),
         other => panic!("{other:?}"),
     }
 }
 
 #[track_caller]
-fn assert_valid(at: u64, from: u64, m: eraftpb::Message) {
-    assert_eq!(step(&mut cluster(), at, from, m), Ok(()));
+fn assert_valid(at: u64, from: u64, received: eraftpb::Message) {
+    assert_eq!(step(&mut cluster(), at, from, received), Ok(()));
 }
 
 #[test]
 fn a_message_for_another_member() {
-    let m = eraftpb::Message { to: 3, from: 1, ..message(MsgHeartbeat, 2) };
-    assert_invalid(2, 1, m, "another member");
+    let received = eraftpb::Message { to: 3, from: 1, ..message(MsgHeartbeat, 2) };
+    assert_invalid(2, 1, received, "another member");
 }
 
 #[test]
 fn a_message_with_a_false_sender() {
-    let m = eraftpb::Message { to: 2, from: 1, ..message(MsgHeartbeat, 2) };
-    assert_invalid(2, 3, m, "not that of the connected peer");
+    let received = eraftpb::Message { to: 2, from: 1, ..message(MsgHeartbeat, 2) };
+    assert_invalid(2, 3, received, "not that of the connected peer");
     let spoofed = eraftpb::Message { index: 5, ..message(MsgAppendResponse, 2) };
     assert_invalid(1, 1, spoofed, "0 or the receiver's");
     assert_invalid(1, 0, message(MsgHeartbeat, 2), "0 or the receiver's");
@@ -158,11 +158,11 @@ fn malformed_entries() {
         change(&mut entry);
         assert_invalid(2, 1, append(2, (4, 2), vec![entry]), "malformed entry");
     };
-    odd(&|e| e.entry_type = EntryType::EntryConfChange);
-    odd(&|e| e.context = Bytes::from_static(b"x"));
-    odd(&|e| {
-        e.entry_type = EntryType::EntryConfChangeV2;
-        e.data = Bytes::from_static(b"\xff");
+    odd(&|entry| entry.entry_type = EntryType::EntryConfChange);
+    odd(&|entry| entry.context = Bytes::from_static(b"x"));
+    odd(&|entry| {
+        entry.entry_type = EntryType::EntryConfChangeV2;
+        entry.data = Bytes::from_static(b"\xff");
     });
 }
 
@@ -191,36 +191,36 @@ fn a_snapshot_with_an_invalid_configuration() {
         change(&mut conf);
         snapshot(2, &metadata_at(9, 2, conf))
     };
-    assert_invalid(2, 1, with(&|c| c.voters.clear()), "no voters");
-    assert_invalid(2, 1, with(&|c| c.voters = ids(&[0, 2])), "member id 0");
-    assert_invalid(2, 1, with(&|c| c.voters = ids(&[2, 2])), "not sorted and unique");
-    assert_invalid(2, 1, with(&|c| c.learners = ids(&[2])), "also a voter");
-    assert_invalid(2, 1, with(&|c| c.auto_leave = true), "is not joint");
-    assert_invalid(2, 1, with(&|c| c.learners_next = ids(&[4])), "not an outgoing voter");
-    assert_invalid(2, 1, with(&|c| c.voters = ids(&[1, 3])), "does not include this member");
+    assert_invalid(2, 1, with(&|conf| conf.voters.clear()), "no voters");
+    assert_invalid(2, 1, with(&|conf| conf.voters = ids(&[0, 2])), "member id 0");
+    assert_invalid(2, 1, with(&|conf| conf.voters = ids(&[2, 2])), "not sorted and unique");
+    assert_invalid(2, 1, with(&|conf| conf.learners = ids(&[2])), "also a voter");
+    assert_invalid(2, 1, with(&|conf| conf.auto_leave = true), "is not joint");
+    assert_invalid(2, 1, with(&|conf| conf.learners_next = ids(&[4])), "not an outgoing voter");
+    assert_invalid(2, 1, with(&|conf| conf.voters = ids(&[1, 3])), "does not include this member");
     let many = (1..2_000).collect::<Vec<_>>();
-    assert_invalid(2, 1, with(&|c| c.voters = ids(&many)), "too many");
-    let joint = |c: &mut ConfState| {
-        c.voters_outgoing = ids(&[2, 4]);
-        c.learners_next = ids(&[4]);
-        c.auto_leave = true;
+    assert_invalid(2, 1, with(&|conf| conf.voters = ids(&many)), "too many");
+    let joint = |conf: &mut ConfState| {
+        conf.voters_outgoing = ids(&[2, 4]);
+        conf.learners_next = ids(&[4]);
+        conf.auto_leave = true;
     };
     assert_valid(2, 1, with(&joint));
     assert_invalid(
         2,
         1,
-        with(&|c| {
-            joint(c);
-            c.learners_next = ids(&[2]);
+        with(&|conf| {
+            joint(conf);
+            conf.learners_next = ids(&[2]);
         }),
         "remains a voter",
     );
     assert_invalid(
         2,
         1,
-        with(&|c| {
-            joint(c);
-            c.learners = ids(&[4]);
+        with(&|conf| {
+            joint(conf);
+            conf.learners = ids(&[4]);
         }),
         "also a voter",
     );
@@ -233,9 +233,9 @@ fn a_snapshot_at_an_invalid_position() {
     assert_invalid(2, 1, snapshot(2, &metadata_at(9, 0, conf())), "above that of the leader");
     assert_invalid(2, 1, snapshot(2, &metadata_at(9, 3, conf())), "above that of the leader");
     assert_fatal(2, 1, snapshot(2, &metadata_at(3, 1, conf())), "diverged");
-    let mut m = snapshot(2, &metadata_at(9, 2, conf()));
-    m.mut_snapshot().data = Bytes::from_static(b"x");
-    assert_invalid(2, 1, m, "inline data");
+    let mut received = snapshot(2, &metadata_at(9, 2, conf()));
+    received.mut_snapshot().data = Bytes::from_static(b"x");
+    assert_invalid(2, 1, received, "inline data");
     assert_valid(2, 1, snapshot(2, &metadata_at(9, 2, conf())));
 }
 
@@ -263,14 +263,14 @@ fn a_late_rejection_of_an_acknowledged_entry() {
     };
     let (state, matched, _) = peer(&mut cluster);
     assert_eq!((state, matched), (ProgressState::Probe, 4));
-    let m = eraftpb::Message {
+    let received = eraftpb::Message {
         reject: true,
         index: 4,
         reject_hint: 2,
         log_term: 2,
         ..message(MsgAppendResponse, 2)
     };
-    step(&mut cluster, 1, 2, m).unwrap();
+    step(&mut cluster, 1, 2, received).unwrap();
     assert_eq!(peer(&mut cluster).2, 5);
 }
 
@@ -341,10 +341,9 @@ fn a_second_leader_in_one_term() {
 fn a_response_to_an_unknown_read_round() {
     let mut cluster = cluster();
     let answer = |context| eraftpb::Message { context, ..message(MsgHeartbeatResponse, 2) };
-    let nonce = ReadRounds::new(1, 99);
     let seed = 5 ^ (1 << 32) ^ (1 << 48);
     let mut ours = ReadRounds::new(1, seed);
-    let mut foreign = nonce;
+    let mut foreign = ReadRounds::new(1, 99);
     for context in [
         Bytes::from_static(b"x"),
         foreign.next_round(2).1,

@@ -18,7 +18,9 @@ fn three_member_cluster() -> ConsensusCluster {
 /// Delivers the packets of `kind` to `to`, and keeps all others. Returns their number.
 fn deliver_all(cluster: &mut ConsensusCluster, kind: MessageType, to: u64) -> usize {
     let mut passed = 0;
-    while let Some(at) = cluster.network.iter().position(|p| p.kind == kind && p.to == to) {
+    while let Some(at) =
+        cluster.network.iter().position(|packet| packet.kind == kind && packet.to == to)
+    {
         cluster.deliver(at, true);
         passed += 1;
     }
@@ -180,9 +182,13 @@ fn a_joint_configuration_ends_by_itself() {
     cluster.execute_effects(1);
     // All other members finish their work before the leader's disk lets it apply the change.
     while !cluster.network.is_empty() {
-        (2..=4).for_each(|id| cluster.sync(id, usize::MAX));
+        for id in 2..=4 {
+            cluster.sync(id, usize::MAX);
+        }
         cluster.deliver(0, true);
-        (2..=4).for_each(|id| cluster.sync(id, usize::MAX));
+        for id in 2..=4 {
+            cluster.sync(id, usize::MAX);
+        }
     }
     assert_eq!((cluster.status(1).commit.get(), cluster.nodes[&1].applied), (3, 2));
     // No tick is needed: applying the change also sends the entry that ends the joint
@@ -248,7 +254,9 @@ fn the_commit_index_is_clamped_at_boot() {
         consensus.drain(&mut out).unwrap();
         let handed: usize = out
             .iter()
-            .map(|e| if let ConsensusEffect::Committed { entries } = e { entries.len() } else { 0 })
+            .map(|effect| {
+                if let ConsensusEffect::Committed { entries } = effect { entries.len() } else { 0 }
+            })
             .sum();
         assert_eq!(handed as u64, used - 5);
     }
@@ -285,22 +293,24 @@ fn an_invalid_start_state_is_rejected() {
     let assert_rejected = |why: &str, change: &dyn Fn(&mut ConsensusInit)| {
         let mut start = init_from_disk(1, 1, &good);
         change(&mut start);
-        let error = Consensus::new(start).err().map(|e| e.to_string()).unwrap_or_default();
+        let error = Consensus::new(start).err().map(|error| error.to_string()).unwrap_or_default();
         assert!(error.contains(why), "{why}: {error}");
     };
     let empty_conf = ConfState::default;
-    assert_rejected("must not be 0", &|s| s.id = NodeId::new(0));
-    assert_rejected("timeout is too long", &|s| s.election_ticks = usize::MAX);
-    assert_rejected("cannot start", &|s| s.heartbeat_ticks = 0);
-    assert_rejected("cannot start", &|s| s.max_uncommitted_bytes = 1);
-    assert_rejected("has no cluster configuration", &|s| s.metadata.conf = empty_conf());
-    assert_rejected("index 1 and term 1", &|s| s.metadata.index = Index::new(0));
-    assert_rejected("index 1 and term 1", &|s| s.metadata.term = Term::new(0));
-    assert_rejected("configuration is invalid", &|s| s.metadata.conf = conf_of(&[1, 2], &[2]));
-    assert_rejected("the state machine is at", &|s| s.applied = Index::new(6));
-    assert_rejected("does not follow", &|s| s.entries[1].index = Index::new(8));
-    assert_rejected("does not follow", &|s| s.entries[1].term = Term::new(1));
-    assert_rejected("the recorded term", &|s| s.hard_state.term = Term::new(2));
+    assert_rejected("must not be 0", &|start| start.id = NodeId::new(0));
+    assert_rejected("timeout is too long", &|start| start.election_ticks = usize::MAX);
+    assert_rejected("cannot start", &|start| start.heartbeat_ticks = 0);
+    assert_rejected("cannot start", &|start| start.max_uncommitted_bytes = 1);
+    assert_rejected("has no cluster configuration", &|start| start.metadata.conf = empty_conf());
+    assert_rejected("index 1 and term 1", &|start| start.metadata.index = Index::new(0));
+    assert_rejected("index 1 and term 1", &|start| start.metadata.term = Term::new(0));
+    assert_rejected("configuration is invalid", &|start| {
+        start.metadata.conf = conf_of(&[1, 2], &[2]);
+    });
+    assert_rejected("the state machine is at", &|start| start.applied = Index::new(6));
+    assert_rejected("does not follow", &|start| start.entries[1].index = Index::new(8));
+    assert_rejected("does not follow", &|start| start.entries[1].term = Term::new(1));
+    assert_rejected("the recorded term", &|start| start.hard_state.term = Term::new(2));
 }
 
 /// R12

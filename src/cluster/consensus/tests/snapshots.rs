@@ -25,13 +25,13 @@ fn tick_until_snapshot_is_sent(cluster: &mut ConsensusCluster) -> usize {
     for _ in 0..20 {
         cluster.tick(1);
         for _ in 0..cluster.network.len() {
-            match cluster.network.iter().position(|p| p.kind != MsgSnapshot) {
+            match cluster.network.iter().position(|packet| packet.kind != MsgSnapshot) {
                 Some(at) => cluster.deliver(at, true),
                 None => break,
             }
         }
         cluster.sync(3, usize::MAX);
-        if let Some(at) = cluster.network.iter().position(|p| p.kind == MsgSnapshot) {
+        if let Some(at) = cluster.network.iter().position(|packet| packet.kind == MsgSnapshot) {
             return at;
         }
     }
@@ -52,17 +52,16 @@ fn no_election_starts_while_a_snapshot_is_installed() {
         cluster.tick(3);
     }
     let term = cluster.status(3).term.get();
-    let kind = MsgTimeoutNow;
-    let m = eraftpb::Message { msg_type: kind, term, ..Default::default() };
-    let called = cluster.consensus(3).step(NodeId::new(1), Message(m.clone()));
+    let message = eraftpb::Message { msg_type: MsgTimeoutNow, term, ..Default::default() };
+    let called = cluster.consensus(3).step(NodeId::new(1), Message(message.clone()));
     assert!(matches!(called, Err(StepError::Invalid(_))));
     assert_eq!(cluster.status(3).role, RaftRole::Follower);
     // Member 3 acknowledges the snapshot only after the sync and the install.
-    assert!(cluster.packets(MsgAppendResponse, 1).iter().all(|p| p.from != 3));
+    assert!(cluster.packets(MsgAppendResponse, 1).iter().all(|packet| packet.from != 3));
     cluster.sync(3, usize::MAX);
     assert_eq!((cluster.nodes[&3].installs, cluster.nodes[&3].applied), (1, 7));
-    assert!(cluster.packets(MsgAppendResponse, 1).iter().any(|p| p.from == 3));
-    assert_eq!(cluster.consensus(3).step(NodeId::new(1), Message(m)), Ok(()));
+    assert!(cluster.packets(MsgAppendResponse, 1).iter().any(|packet| packet.from == 3));
+    assert_eq!(cluster.consensus(3).step(NodeId::new(1), Message(message)), Ok(()));
     cluster.execute_effects(3);
     assert_eq!(cluster.status(3).role, RaftRole::Candidate);
 }
@@ -75,7 +74,7 @@ fn a_second_snapshot_may_arrive_before_the_first_is_durable() {
     cluster.deliver(at, true);
     cluster.propose(1, &["b"]).unwrap();
     cluster.sync(1, usize::MAX);
-    while let Some(at) = cluster.network.iter().position(|p| p.to != 3) {
+    while let Some(at) = cluster.network.iter().position(|packet| packet.to != 3) {
         cluster.sync(2, usize::MAX);
         cluster.deliver(at, true);
     }
@@ -86,9 +85,9 @@ fn a_second_snapshot_may_arrive_before_the_first_is_durable() {
     let metadata = cluster.nodes[&1].disk.metadata.clone();
     assert!(metadata.index.get() >= 8);
     let term = cluster.status(1).term.get();
-    let mut m = eraftpb::Message { msg_type: MsgSnapshot, term, ..Default::default() };
-    m.set_snapshot(log::snapshot_to_raft(&metadata));
-    cluster.consensus(3).step(NodeId::new(1), Message(m)).unwrap();
+    let mut message = eraftpb::Message { msg_type: MsgSnapshot, term, ..Default::default() };
+    message.set_snapshot(log::snapshot_to_raft(&metadata));
+    cluster.consensus(3).step(NodeId::new(1), Message(message)).unwrap();
     cluster.execute_effects(3);
     assert_eq!(cluster.nodes[&3].disk.pending_writes.len(), 2);
     cluster.sync(3, 1);
@@ -119,7 +118,7 @@ fn a_deposed_leader_sends_no_snapshot() {
     };
     cluster.consensus(1).step(NodeId::new(3), Message(answer(term))).unwrap();
     let sent = |consensus: &Consensus| {
-        consensus.raw_node.raft.msgs.iter().any(|m| m.msg_type == MsgSnapshot)
+        consensus.raw_node.raft.msgs.iter().any(|message| message.msg_type == MsgSnapshot)
     };
     assert!(sent(cluster.consensus(1)));
     cluster.consensus(1).step(NodeId::new(3), Message(answer(term + 1))).unwrap();
@@ -143,7 +142,7 @@ fn only_the_documented_errors() {
         LogView::new(metadata.clone(), HardState::default(), (6..=9).map(entry).collect());
     let get = |log: &LogView, low, high, max: Option<u64>| {
         let entries = log.entries(low, high, max, GetEntriesContext::empty(false));
-        entries.map(|entries| entries.iter().map(|e| e.index).collect::<Vec<_>>())
+        entries.map(|entries| entries.iter().map(|entry| entry.index).collect::<Vec<_>>())
     };
     assert_eq!(get(&log, 6, 10, None), Ok(vec![6, 7, 8, 9]));
     assert_eq!(get(&log, 6, 10, Some(300)), Ok(vec![6, 7]));
@@ -223,7 +222,7 @@ fn a_leader_discards_the_entries_that_all_members_have() {
     assert_eq!([1, 1, 2].map(|id| discard(&mut cluster, id)), [1_024, 0, 0]);
     cluster.isolate(3);
     write(&mut cluster);
-    // The rest of the first entries, and no more of the new ones than a part.
+    // The remaining entries that all members have do not fill a block, so they stay.
     assert_eq!(discard(&mut cluster, 1), 0);
     cluster.cut_links.clear();
     cluster.run(20);

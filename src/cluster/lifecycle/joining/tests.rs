@@ -9,7 +9,7 @@ use crate::base::format::FormatRange;
 use crate::base::ids::NodeId;
 use crate::base::members::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES};
 use crate::base::time::Instant;
-use crate::cluster::io::{Input, Output};
+use crate::cluster::io::{DiskInput, Input, Output};
 use crate::cluster::members::{MemberPlan, SearchInput, SearchMessage, SecretSeed};
 use crate::cluster::replication::{ReplicaSettings, test_settings};
 use crate::config::Config;
@@ -18,12 +18,12 @@ use crate::state_machine::MachineLimits;
 use crate::storage::read_in_turn;
 use crate::testing::simulated_disk::MemoryDisk;
 
-/// Returns a node with the longest name and address, all of whose characters are escaped in texts.
+/// Returns a contact with the longest name and address. Error texts escape all their characters.
 fn escaped_contact() -> Contact {
     Contact { name: "\x1f".repeat(MAX_NAME_BYTES), address: "\x1f".repeat(MAX_ADDRESS_BYTES) }
 }
 
-/// Returns a leader that is [`escaped_contact`], and has invitations for these addresses.
+/// Returns a leader that is [`escaped_contact`], and has invitations for the `seeds`.
 fn leader(autopilot: bool, seeds: Vec<String>) -> Core {
     let Contact { name, address } = escaped_contact();
     let config = Config::new(&name, "data").autopilot(autopilot).segment_bytes(64 << 10);
@@ -38,10 +38,10 @@ fn leader(autopilot: bool, seeds: Vec<String>) -> Core {
         .core;
     while let Some(output) = core.poll().unwrap() {
         if let Output::Persist(write) = output {
-            core.handle(now, Input::Persisted(write.ticket)).unwrap();
+            core.handle(now, Input::Disk(DiskInput::Persisted(write.ticket))).unwrap();
         }
     }
-    assert!(core.node.cx.is_leader());
+    assert!(core.serving.cx.is_leader());
     core
 }
 
@@ -105,19 +105,22 @@ fn a_node_takes_an_invitation_only_after_it_has_answered_at_the_address() {
         let sender = sender.clone();
         let answer = SearchMessage::Answer(Answer { nonce, target, sender, ..Answer::default() });
         let mut handler = SearchHandler::new(leader);
-        let mut deliver = |it| handler.handle(SearchInput::Message(from.clone(), Box::new(it)));
+        let mut deliver =
+            |message| handler.handle(SearchInput::Message(from.clone(), Box::new(message)));
         deliver(answer);
         deliver(SearchMessage::Probe(request.clone())).is_some()
     };
     assert!(!answer_with(&mut leader, 0), "the stranger does not know the nonce");
 
-    let Some(Output::SendTo { address, message }) = leader.node.cx.next_output() else { panic!() };
+    let Some(Output::SendTo { address, message }) = leader.serving.cx.next_output() else {
+        panic!()
+    };
     assert_eq!(address, "invited");
     let Ok(SearchMessage::Probe(probe)) = SearchMessage::open(&from, &message) else { panic!() };
 
     SearchHandler::new(&mut leader)
         .probe(Probe { target: "elsewhere".to_owned(), ..Probe::default() });
-    let mut outputs = std::iter::from_fn(|| leader.node.cx.next_output());
+    let mut outputs = std::iter::from_fn(|| leader.serving.cx.next_output());
     let elsewhere = outputs.find_map(|output| match output {
         Output::SendTo { address, message } if address == "elsewhere" => Some(message),
         _ => None,

@@ -10,8 +10,8 @@
 //! 5. the eviction of a learner that stays silent;
 //! 6. the expiry of an unused invitation.
 //!
-//! `cluster/members/health.rs` observes the members. `cluster/members/changes.rs` refuses
-//! a change that would lose the quorum.
+//! `../health.rs` observes the members. `../changes.rs` refuses a change that would lose the
+//! quorum.
 
 mod votes;
 
@@ -46,7 +46,7 @@ pub struct MemberObservation {
     pub absence: Option<Duration>,
     /// For how long a learner has kept up with the log.
     pub current_for: Option<Duration>,
-    /// Whether this leader has measured a learner too briefly to doubt it.
+    /// Whether this leader has watched a learner too briefly to conclude that it lags or is silent.
     pub is_unmeasured: bool,
     pub is_disk_full: bool,
     /// How often the member has recently lost its vote because it was silent.
@@ -76,12 +76,15 @@ impl Autopilot<'_> {
         if let Some(id) = members.iter().find_map(|member| self.member_replaced_by(member)) {
             return Some(MemberChange::Remove { id });
         }
+
         let learner = members.iter().find(|member| self.is_promoted_alone(member));
-        let votes =
-            learner.map(|it| VoteMove::new([it], [])).or_else(|| self.planner()?.due_move());
+        let votes = learner
+            .map(|learner| VoteMove::new([learner], []))
+            .or_else(|| self.planner()?.due_move());
         if let Some(VoteMove { promoted, demoted }) = votes {
             return Some(MemberChange::MoveVotes { version: members.version(), promoted, demoted });
         }
+
         if let Some(&Member { id, .. }) = members.iter().find(|member| self.has_joined(member)) {
             return Some(MemberChange::MarkStandby { id });
         }
@@ -112,7 +115,11 @@ impl Autopilot<'_> {
                 _ => PromotionDelay::Stabilizing,
             }
         };
-        self.members.iter().filter(|it| it.learner).map(|it| (it.id, delay(it))).collect()
+        self.members
+            .iter()
+            .filter(|member| member.learner)
+            .map(|member| (member.id, delay(member)))
+            .collect()
     }
 
     fn chooses_voters(&self) -> bool {
@@ -123,7 +130,7 @@ impl Autopilot<'_> {
         self.chooses_voters().then(|| VotePlanner::new(self))
     }
 
-    /// Returns the member that `new` replaces, if `new` or a standby has its vote already.
+    /// Returns the member that `new` replaces, once its vote has moved to `new` or a standby.
     fn member_replaced_by(&self, new: &Member) -> Option<NodeId> {
         let old = self.members.get(new.replaces?)?;
         // A member that a caller replaces may be running, and its replacement may never start.
@@ -135,8 +142,9 @@ impl Autopilot<'_> {
     fn is_promoted_alone(&self, member: &Member) -> bool {
         let Some(current_for) = self.observed(member).current_for else { return false };
         let former = member.replaces.filter(|_| member.has_joined_itself);
-        let is_dead = |it: &Member| former == Some(it.id) && self.observed(it).absence.is_some();
-        let working = self.members.iter().filter(|it| !it.learner && !is_dead(it)).count();
+        let is_dead =
+            |voter: &Member| former == Some(voter.id) && self.observed(voter).absence.is_some();
+        let working = self.members.iter().filter(|voter| !voter.learner && !is_dead(voter)).count();
         let is_urgent = working < self.members.target_voters();
         member.is_candidate()
             && (member.replaces.is_some() || !self.chooses_voters())
@@ -146,15 +154,17 @@ impl Autopilot<'_> {
 
     /// Returns whether a learner has caught up, and the cluster is known not to need its vote.
     ///
-    /// Its readiness lets a deployment stop the next voter. The previous one may have stopped a
-    /// moment ago, so each voter must have responded since the learner has caught up.
+    /// The learner then becomes ready, which lets a deployment stop the next voter. The previous
+    /// voter may have stopped a moment ago, so each voter must have responded since the learner has
+    /// caught up.
     fn has_joined(&self, member: &Member) -> bool {
         let Some(current_for) = self.observed(member).current_for else { return false };
         let is_running = |voter: &Member| {
             let MemberObservation { silence, absence, .. } = self.observed(voter);
             absence.is_none() && silence.is_some_and(|span| span < current_for)
         };
-        let mut voters = self.members.iter().filter(|it| !it.learner && it.id != self.leader);
+        let mut voters =
+            self.members.iter().filter(|voter| !voter.learner && voter.id != self.leader);
         let has_announced = member.formats.is_some();
         member.is_joining()
             && has_announced

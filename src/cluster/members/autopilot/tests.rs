@@ -28,7 +28,10 @@ fn parse_member(id: NodeId, words: &str) -> (Member, (NodeId, MemberObservation)
         let span = Some(Duration::from_secs(number));
         match name {
             "V" => member.learner = false,
-            "S" => (member.is_standby, observed.current_for) = (true, span),
+            "S" => {
+                member.is_standby = true;
+                observed.current_for = span;
+            }
             "learner" => {}
             "joiner" => member.has_joined_itself = true,
             "manual" => member.stays_learner = true,
@@ -37,7 +40,10 @@ fn parse_member(id: NodeId, words: &str) -> (Member, (NodeId, MemberObservation)
             "never" => member.candidacy.never_votes = true,
             "closing" => member.candidacy.is_closing = true,
             "x" | "y" | "z" => member.candidacy.zone = Some(name.to_owned()),
-            "invited" => (member.incarnation, observed.invited_for) = (None, span),
+            "invited" => {
+                member.incarnation = None;
+                observed.invited_for = span;
+            }
             "replaces" => member.replaces = Some(NodeId::new(number)),
             "current" => observed.current_for = span,
             "lagging" => observed.current_for = None,
@@ -242,7 +248,10 @@ fn only_the_standby_that_would_get_a_vote_is_needed() {
         ("V, S, S lagging, S lagging unmeasured", "[NotNeeded, CatchingUp, NotNeeded]"),
         ("V, V, V, S silent=1, S closing", "[Unreachable, Unreachable]"),
     ];
-    THREE.check_with(|it| format!("{:?}", Vec::from_iter(it.promotion_delays().values())), &rows);
+    THREE.check_with(
+        |autopilot| format!("{:?}", Vec::from_iter(autopilot.promotion_delays().values())),
+        &rows,
+    );
 }
 
 /// MEM-40.

@@ -11,6 +11,15 @@
 //!
 //! A member that has lost its vote by silence must keep up four times as long after each failure,
 //! so a flapping replica causes ever fewer moves.
+//!
+//! Further replicas are standbys, because deployments add replicas before they remove others. If
+//! each replica voted, a blue-green deployment would need four of six votes, and then stop three
+//! replicas.
+//!
+//! Only the leader moves votes. A closing member writes into the log that it is closing, and waits.
+//! If it chose its successor itself, as in dqlite, voters that close at once could choose the same
+//! standby, or one that is closing too. A silent voter is demoted and not removed: it keeps its
+//! data, so a mistake costs no snapshot, and the leader need not wait long.
 
 use std::cmp::Reverse;
 
@@ -61,7 +70,7 @@ impl<'a> VotePlanner<'a> {
         self.shrink().or_else(|| self.grow()).or_else(|| self.relieve()).or_else(|| self.spread())
     }
 
-    /// Returns the learners that get a vote, unless the silent voters return.
+    /// Returns the learners that will get a vote if the silent and unwilling voters stay so.
     pub(super) fn needed_learners(&self) -> Vec<NodeId> {
         let mut needed = self.additional_voters();
         for _ in self.voters.iter().filter(|voter| !self.stays(voter)) {
@@ -70,17 +79,19 @@ impl<'a> VotePlanner<'a> {
         sorted_ids(needed)
     }
 
+    /// Demotes the voters that exceed the target number.
     fn shrink(&self) -> Option<VoteMove> {
         let mut kept = self.voters.clone();
         let mut demoted = Vec::new();
         while kept.len() > self.policy.members.target_voters().max(1) {
             let voter = self.least_useful(&kept)?;
-            kept.retain(|it| it.id != voter.id);
+            kept.retain(|other| other.id != voter.id);
             demoted.push(voter);
         }
         (!demoted.is_empty()).then(|| VoteMove::new([], demoted))
     }
 
+    /// Promotes learners while there are fewer voters than the target number.
     fn grow(&self) -> Option<VoteMove> {
         let promoted = self.additional_voters();
         (!promoted.is_empty()).then(|| VoteMove::new(promoted, []))
@@ -90,12 +101,13 @@ impl<'a> VotePlanner<'a> {
         let target = self.policy.members.target_voters();
         let mut promoted = Vec::new();
         while self.voters.len() + promoted.len() < target
-            && let Some(learner) = self.best_candidate(&promoted, |it| self.is_reliable(it))
+            && let Some(learner) =
+                self.best_candidate(&promoted, |learner| self.is_reliable(learner))
         {
             promoted.push(learner);
         }
-        // An even number tolerates no more failures than the odd one below it, and has more voters
-        // that can fail.
+        // An even number of voters tolerates no more failures than the odd number below it, and has
+        // more voters that can fail.
         let count = self.voters.len() + promoted.len();
         if count < target && count.is_multiple_of(2) {
             promoted.pop();
@@ -107,24 +119,27 @@ impl<'a> VotePlanner<'a> {
     fn relieve(&self) -> Option<VoteMove> {
         let min_absence = self.policy.settings.election * SILENT_TIMEOUTS;
         let absence = |voter: &Member| self.policy.observed(voter).absence;
-        let is_due = |it: &&Member| !it.candidacy.is_willing() || absence(it) >= Some(min_absence);
+        let is_due =
+            |voter: &&Member| !voter.candidacy.is_willing() || absence(voter) >= Some(min_absence);
         // The leader gives up its vote first if another voter stays, and last otherwise.
         let has_successor = self.voters.iter().any(|voter| self.stays(voter));
-        let urgency = |it: &&Member| (absence(it), (it.id == self.policy.leader) == has_successor);
+        let urgency =
+            |voter: &&Member| (absence(voter), (voter.id == self.policy.leader) == has_successor);
         let mut due: Vec<_> = self.voters.iter().copied().filter(is_due).collect();
         due.sort_by_key(|voter| Reverse(urgency(voter)));
         due.into_iter().find_map(|voter| {
             // Any learner is better than a voter that does not return.
             let is_gone = voter.candidacy.is_closing
                 || absence(voter) >= Some(self.policy.settings.election * STALL_TIMEOUTS);
-            let is_eligible = |it: &Member| is_gone || self.is_reliable(it);
+            let is_eligible = |learner: &Member| is_gone || self.is_reliable(learner);
             Some(VoteMove::new([self.best_candidate(&[], is_eligible)?], [voter]))
         })
     }
 
+    /// Moves a vote from a crowded zone to a stable learner in a zone with fewer voters.
     fn spread(&self) -> Option<VoteMove> {
         let voter = self.least_useful(&self.voters).filter(|voter| self.stays(voter))?;
-        let learner = self.best_candidate(&[], |it| self.is_stable(it))?;
+        let learner = self.best_candidate(&[], |learner| self.is_stable(learner))?;
         let is_better =
             count_in_zone(&self.voters, learner) + 1 < count_in_zone(&self.voters, voter);
         is_better.then(|| VoteMove::new([learner], [voter]))
@@ -138,8 +153,9 @@ impl<'a> VotePlanner<'a> {
     ) -> Option<&'a Member> {
         let staying = self.voters.iter().filter(|voter| self.stays(voter));
         let voters: Vec<_> = staying.chain(chosen).copied().collect();
-        let is_free =
-            |it: &&Member| is_eligible(it) && chosen.iter().all(|other| other.id != it.id);
+        let is_free = |learner: &&Member| {
+            is_eligible(learner) && chosen.iter().all(|other| other.id != learner.id)
+        };
         self.candidates.iter().copied().filter(is_free).min_by_key(|learner| {
             let observed = self.policy.observed(learner);
             let may_be_down = observed.silence > Some(self.policy.settings.election / 3);
@@ -152,6 +168,7 @@ impl<'a> VotePlanner<'a> {
         })
     }
 
+    /// Returns the voter to demote first.
     fn least_useful(&self, voters: &[&'a Member]) -> Option<&'a Member> {
         voters.iter().copied().min_by_key(|voter| {
             let crowd = Reverse(count_in_zone(voters, voter));
@@ -159,6 +176,7 @@ impl<'a> VotePlanner<'a> {
         })
     }
 
+    /// Returns whether a voter wants to keep its vote, and is not lost.
     fn stays(&self, voter: &Member) -> bool {
         voter.candidacy.is_willing() && self.policy.observed(voter).absence.is_none()
     }

@@ -27,7 +27,7 @@ fn largest_probe() -> Probe {
         cluster,
         is_open: true,
         leader: Some("l".repeat(MAX_ADDRESS_BYTES)),
-        member: Some((id, (incarnation, BootId::new(u64::MAX)))),
+        member: Some(MemberIdentity { node: id, incarnation, boot: BootId::new(u64::MAX) }),
     };
     let join = Some(JoinRequest { formats: FormatRange::SUPPORTED, cluster, id, incarnation });
     let target = "s".repeat(MAX_ADDRESS_BYTES);
@@ -92,13 +92,13 @@ fn the_smallest_and_the_largest_messages_fit_and_open_unchanged() {
 #[test]
 fn a_probe_beyond_the_limits_is_rejected() {
     let changes: [fn(&mut Probe); 7] = [
-        |it| it.expected_name.as_mut().unwrap().push('x'),
-        |it| it.target.push('x'),
-        |it| it.sender.token.push('x'),
-        |it| it.sender.leader.as_mut().unwrap().push('x'),
-        |it| it.sender.cluster = ClusterId::default(),
-        |it| it.join.as_mut().unwrap().id = NodeId::default(),
-        |it| it.join.as_mut().unwrap().incarnation = Incarnation::default(),
+        |probe| probe.expected_name.as_mut().unwrap().push('x'),
+        |probe| probe.target.push('x'),
+        |probe| probe.sender.token.push('x'),
+        |probe| probe.sender.leader.as_mut().unwrap().push('x'),
+        |probe| probe.sender.cluster = ClusterId::default(),
+        |probe| probe.join.as_mut().unwrap().id = NodeId::default(),
+        |probe| probe.join.as_mut().unwrap().incarnation = Incarnation::default(),
     ];
     for (number, change) in changes.into_iter().enumerate() {
         let mut probe = largest_probe();
@@ -114,17 +114,22 @@ fn an_answer_beyond_the_limits_is_rejected() {
         &mut answer.view.as_mut().unwrap().members
     }
     let changes: [fn(&mut Answer); 10] = [
-        |it| it.target.push('x'),
-        |it| it.sender.token.push('x'),
-        |it| it.view.as_mut().unwrap().secrets.push(1),
-        |it| members(it).insert(0, ViewMember { id: NodeId::new(1), ..ViewMember::default() }),
-        |it| members(it).swap(0, 1),
-        |it| members(it)[0].id = NodeId::default(),
-        |it| members(it)[0].name.push('x'),
-        |it| members(it)[0].address.push('x'),
-        |it| (it.view, it.refusal) = (None, Some("r".repeat(MAX_REASON_BYTES + 1))),
+        |answer| answer.target.push('x'),
+        |answer| answer.sender.token.push('x'),
+        |answer| answer.view.as_mut().unwrap().secrets.push(1),
+        |answer| {
+            members(answer).insert(0, ViewMember { id: NodeId::new(1), ..ViewMember::default() });
+        },
+        |answer| members(answer).swap(0, 1),
+        |answer| members(answer)[0].id = NodeId::default(),
+        |answer| members(answer)[0].name.push('x'),
+        |answer| members(answer)[0].address.push('x'),
+        |answer| {
+            answer.view = None;
+            answer.refusal = Some("r".repeat(MAX_REASON_BYTES + 1));
+        },
         // Each part is valid, but the message has more than 64 KiB.
-        |it| it.refusal = largest_refusal().refusal,
+        |answer| answer.refusal = largest_refusal().refusal,
     ];
     for (number, change) in changes.into_iter().enumerate() {
         let mut answer = largest_acceptance();
@@ -193,7 +198,7 @@ fn probes_and_answers_match_their_fixture() {
         cluster,
         is_open: false,
         leader: Some("leader:1".into()),
-        member: Some((id, (incarnation, BootId::new(5)))),
+        member: Some(MemberIdentity { node: id, incarnation, boot: BootId::new(5) }),
     };
     let formats = FormatRange::new(Format::FIRST, Format::FIRST.next()).unwrap();
     let probe = Probe {

@@ -11,13 +11,16 @@ fn write(origin: u64, sequence: u64, watermark: u64) -> ClientWrite {
 
 fn claimed(value_bytes: usize) -> CommandResponse {
     let revision = Revision::new(2);
-    let value = &vec![7; value_bytes];
-    let lease = LeaseId::new(0);
-    let position = (revision, 0);
-    let create = revision;
-    let fields = RecordFields { key: b"item", value, position, create, version: 1, lease };
-    let item = KeyValue::new(Record::build(&mut RecordPages::default(), &fields));
-    let job = ClaimedJob { value: item, priority: 0, attempts: 0, has_more: false };
+    let fields = RecordFields {
+        key: b"item",
+        value: &vec![7; value_bytes],
+        position: (revision, 0),
+        create: revision,
+        version: 1,
+        lease: LeaseId::new(0),
+    };
+    let value = KeyValue::new(Record::build(&mut RecordPages::default(), &fields));
+    let job = ClaimedJob { value, priority: 0, attempts: 0, has_more: false };
     CommandResponse::Claimed { revision, job: Some(Box::new(job)) }
 }
 
@@ -25,13 +28,13 @@ fn at(seconds: u64) -> Instant {
     Instant::default().after(Duration::from_secs(seconds))
 }
 
-/// Applies a response at an index, and at as many seconds.
+/// Applies a response as entry `index`, at the time of `index` seconds.
 fn apply(kept: &mut ClientResponses, index: u64, write: ClientWrite, response: &CommandResponse) {
     kept.on_applied(at(index), Index::new(index), &write, response);
 }
 
 fn writes(kept: &ClientResponses) -> Vec<(u64, u64)> {
-    assert_eq!(kept.bytes(), kept.by_write.values().map(|it| it.bytes).sum::<usize>());
+    assert_eq!(kept.bytes(), kept.by_write.values().map(|response| response.bytes).sum::<usize>());
     assert_eq!(kept.by_age.len(), kept.by_write.len());
     kept.by_write.keys().map(|(origin, sequence)| (origin.get(), *sequence)).collect()
 }
@@ -49,7 +52,7 @@ fn a_response_is_kept_until_the_watermark_of_its_client_passes() {
     apply(&mut kept, 15, write(2, 4, 2), &CommandResponse::Unfinished);
     assert_eq!(writes(&kept), [(1, 1), (2, 2)]);
     assert_eq!(kept.get(&write(2, 1, 1)), None);
-    // That there was no previous value is data too.
+    // The absence of a previous value counts as data too.
     apply(&mut kept, 16, write(2, 4, 2), &put);
     assert_eq!(kept.get(&write(2, 4, 2)), Some(put));
 }
@@ -69,7 +72,9 @@ fn old_responses_expire() {
 fn the_oldest_responses_make_room() {
     let mut kept = ClientResponses::default();
     let large = claimed(MAX_RESPONSE_BYTES - 100);
-    (1..=9).for_each(|index| apply(&mut kept, index, write(10 - index, 1, 1), &large));
+    for index in 1..=9 {
+        apply(&mut kept, index, write(10 - index, 1, 1), &large);
+    }
     apply(&mut kept, 10, write(10, 1, 1), &claimed(MAX_RESPONSE_BYTES));
     assert_eq!(writes(&kept), (1..=7).map(|origin| (origin, 1)).collect::<Vec<_>>());
     assert!(kept.bytes() <= MAX_CLIENT_RESPONSES_BYTES);

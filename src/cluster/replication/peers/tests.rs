@@ -181,7 +181,11 @@ fn a_node_counts_only_after_the_transport_has_known_it_for_a_tick() {
     let later = NOW.after(Duration::from_secs(1));
     let verified =
         |peers: &Peers| Vec::from_iter((2..=7).filter(|id| peers.is_verified(NodeId::new(*id))));
-    let pass_ticks = |peers: &mut Peers| (0..2).for_each(|_| assert!(!peers.expire_routes(NOW)));
+    let pass_ticks = |peers: &mut Peers| {
+        for _ in 0..2 {
+            assert!(!peers.expire_routes(NOW));
+        }
+    };
     for id in [5, 6] {
         peers.add_stranger(Peer::new(NodeId::new(id), "", "x"), later);
     }

@@ -20,7 +20,9 @@ fn push_peer(reads: &mut PendingReads, cx: &mut Context, request: u64) {
 /// Confirms a round, and returns the number of responses to other members.
 fn confirm(reads: &mut PendingReads, cx: &mut Context, id: u64) -> usize {
     reads.on_round_confirmed(cx, id, Index::new(5));
-    std::iter::from_fn(|| cx.next_output()).filter(|it| matches!(it, Output::Send { .. })).count()
+    std::iter::from_fn(|| cx.next_output())
+        .filter(|output| matches!(output, Output::Send { .. }))
+        .count()
 }
 
 /// Reports an index as applied, and returns the reads that are complete.

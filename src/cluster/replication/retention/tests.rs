@@ -100,10 +100,13 @@ fn a_failed_attempt_is_made_again() {
     let mut retention = retention(10, 0);
     assert_eq!(leader_compaction(&mut retention, stats(1, 50, 0)), Some(40));
     let until = Instant::from_nanos(10_000_000_000);
-    retention.proposed = Some((Revision::new(40), until));
+    retention.proposed = Some(ProposedCompaction { revision: Revision::new(40), deadline: until });
     assert_eq!(leader_compaction(&mut retention, stats(5, 70, 0)), None, "an attempt is pending");
     assert_eq!(leader_compaction(&mut retention, stats(10, 70, 0)), Some(60));
-    retention.proposed = Some((Revision::new(60), until.after(CHECK_INTERVAL * 60)));
+    retention.proposed = Some(ProposedCompaction {
+        revision: Revision::new(60),
+        deadline: until.after(CHECK_INTERVAL * 60),
+    });
     assert_eq!(
         leader_compaction(&mut retention, stats(12, 90, 60)),
         Some(80),

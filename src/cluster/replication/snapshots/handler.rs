@@ -3,7 +3,7 @@
 use super::Snapshots;
 use crate::base::ids::NodeId;
 use crate::cluster::consensus::{Consensus, Message};
-use crate::cluster::io::{Input, Output};
+use crate::cluster::io::{Output, SnapshotInput};
 use crate::cluster::replication::Replica;
 use crate::cluster::replication::apply::ApplyQueue;
 use crate::cluster::replication::disk::DiskState;
@@ -12,7 +12,7 @@ use crate::cluster::replication::value_reads::ValueReads;
 use crate::cluster::replication::{Context, ServingState};
 use crate::state_machine::StateMachine;
 
-/// Entries of this size may wait for values before the member takes no more.
+/// A member takes no new entries while more than this many bytes of entries wait for values.
 const MAX_WAITING_BYTES: u64 = 64 << 20;
 
 /// Continues the snapshots, and keeps room for them on the disk.
@@ -27,79 +27,85 @@ pub struct SnapshotHandler<'a> {
 }
 
 impl<'a> SnapshotHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, disk, values, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, disk, values, .. } = serving;
         let Replica { consensus, snapshots, apply_queue, .. } = replica;
         Self { cx, machine, disk, values, consensus, snapshots, apply_queue }
     }
 
     /// Handles a report. Returns the Raft message of a received snapshot that is complete.
-    pub fn on_report(&mut self, input: Input) -> Option<(NodeId, Message)> {
+    pub fn on_report(&mut self, report: SnapshotInput) -> Option<(NodeId, Message)> {
         let Self { cx, snapshots, machine, .. } = self;
-        match input {
-            Input::SnapshotFailed { received, reason } => {
+        match report {
+            SnapshotInput::Failed { received, reason } => {
                 snapshots.on_failed(cx, received, reason);
-                // A follower waits for this snapshot, and another leader may be able to write it.
+                // A follower waits for the failed snapshot. Another leader may be able to write
+                // one.
                 if received.is_none() && snapshots.is_requested {
                     resign(cx, machine, self.consensus);
                 }
             }
-            Input::SnapshotTaken { file, files, oldest_retained } => {
+            SnapshotInput::Taken { file, files, oldest_retained } => {
                 machine.set_files(files);
                 snapshots.on_taken(cx, self.consensus, *file);
                 cx.push(Output::ReleaseLog(oldest_retained));
                 cx.push(Output::RemoveUnused);
             }
-            Input::ChunkRead { to, transfer, offset, bytes } => {
+            SnapshotInput::ChunkRead { to, transfer, offset, bytes } => {
                 snapshots.on_chunk_read(cx, to, transfer, offset, bytes);
             }
-            Input::ChunkLost { to, transfer } => snapshots.on_chunk_lost(cx, to, transfer),
-            Input::RecordsRead { to, request, records } => {
+            SnapshotInput::ChunkLost { to, transfer } => snapshots.on_chunk_lost(cx, to, transfer),
+            SnapshotInput::RecordsRead { to, request, records } => {
                 snapshots.on_records_read(cx, to, request, records);
             }
-            Input::Staged { hash, stored_bytes } => {
+            SnapshotInput::Staged { hash, stored_bytes } => {
                 snapshots.on_staged(cx, machine, hash, stored_bytes);
             }
-            Input::RecordsWanted { hash, positions } => {
+            SnapshotInput::RecordsWanted { hash, positions } => {
                 snapshots.on_records_wanted(cx, hash, positions);
             }
-            Input::StageReady { hash, file, machine } => {
+            SnapshotInput::StageReady { hash, file, machine } => {
                 return snapshots.on_stage_ready(hash, *file, *machine);
             }
-            Input::StageFailed { hash, reason } => snapshots.on_stage_failed(cx, hash, reason),
-            other => unreachable!("not a report about a snapshot: {other:?}"),
+            SnapshotInput::StageFailed { hash, reason } => {
+                snapshots.on_stage_failed(cx, hash, reason);
+            }
         }
         None
     }
 
-    /// Shrinks the history files, and limits the backlog. Runs once per tick.
+    /// Checks whether the history files need a rewrite, and whether the disk lags. Runs each tick.
     pub fn tick(&mut self) {
-        let is_own = self.snapshots.has_own_files(self.cx, self.machine);
+        let has_own_files = self.snapshots.has_own_files(self.cx, self.machine);
         let Self { cx, snapshots, values, disk, .. } = self;
         let mvcc = self.machine.mvcc();
-        if is_own {
+        if has_own_files {
             snapshots.check_freed(cx, mvcc);
         }
-        let is_apply_overdue = values.entry.is_some_and(|(_, since)| {
-            cx.now.since(since) >= cx.settings.election
+        let is_apply_overdue = values.entry.is_some_and(|entry| {
+            cx.now.since(entry.since) >= cx.settings.election
                 || self.apply_queue.exceeds(MAX_WAITING_BYTES)
         });
-        disk.set_backlog(cx, is_own && snapshots.is_overdue(cx, mvcc), is_apply_overdue);
+        disk.set_backlog(cx, has_own_files && snapshots.is_overdue(cx, mvcc), is_apply_overdue);
         self.consensus.set_disk_overdue(disk.is_overdue());
         self.check_space();
     }
 
     /// Keeps room on the disk for the next snapshot. Runs once per tick, and after a measurement.
     pub fn check_space(&mut self) {
-        let is_own = self.snapshots.has_own_files(self.cx, self.machine);
+        let has_own_files = self.snapshots.has_own_files(self.cx, self.machine);
         let Self { cx, snapshots, disk, machine, .. } = self;
         let mvcc = machine.mvcc();
         let was_full = disk.is_full();
-        disk.set_needed(cx, if is_own { snapshots.next_bytes(mvcc) } else { 0 }, snapshots.index());
+        disk.set_needed(
+            cx,
+            if has_own_files { snapshots.next_bytes(mvcc) } else { 0 },
+            snapshots.index(),
+        );
         if let Some(free_bytes) = disk.free_bytes {
             snapshots.retry_if_room(cx, free_bytes);
         }
-        if is_own {
+        if has_own_files {
             snapshots.check_space(cx, mvcc, disk.space);
         }
         if disk.is_full() != was_full {

@@ -48,7 +48,7 @@ pub(super) enum IncomingState {
     Receiving,
     /// The file is complete. The disk verifies it, stores records, or decodes the state.
     Verifying,
-    /// The sender has a request for records.
+    /// This member has requested records from the sender, and waits for them.
     Fetching(RecordsRequest),
     /// Consensus was told to install the decoded state, and has neither accepted nor ignored it.
     Proposed(Box<StagedState>),
@@ -97,7 +97,8 @@ impl Snapshots {
             // The snapshot is installed already, and the acknowledgement was lost.
             let stored_bytes = file.file_bytes;
             let stage = TransferStage::Done;
-            return cx.send(from, &EnvelopeBody::ChunkAck { transfer, stored_bytes, stage });
+            cx.send(from, &EnvelopeBody::ChunkAck { transfer, stored_bytes, stage });
+            return;
         }
         if let Some(incoming) = &mut self.incoming {
             match incoming.state {
@@ -162,7 +163,8 @@ impl Snapshots {
         let Some(incoming) = self.incoming.as_mut().filter(is_accepted) else { return };
         incoming.last_heard = cx.now;
         if offset != incoming.next_offset {
-            return incoming.acknowledge(cx, TransferStage::Receiving);
+            incoming.acknowledge(cx, TransferStage::Receiving);
+            return;
         }
         incoming.next_offset = end;
         incoming.pending_chunks += 1;
@@ -197,8 +199,10 @@ impl Snapshots {
         incoming.acknowledge(cx, TransferStage::Receiving);
         if stored_bytes == incoming.file.file_bytes {
             incoming.state = IncomingState::Verifying;
-            // Without a snapshot, the state is empty, or that of a former member. A state that has
-            // passed the snapshot meanwhile may have freed records that are not garbage there.
+            // The records of this member's state need not be fetched, with two exceptions. Without
+            // a saved snapshot, the state is empty or belongs to a former member. And a state that
+            // has passed the incoming snapshot may have freed records that the snapshot still
+            // needs.
             let is_base =
                 self.saved.is_some() && machine.applied().0 <= incoming.file.metadata.index;
             let base = is_base.then(|| Box::new(machine.mvcc().pin_history()));
@@ -250,7 +254,8 @@ impl Snapshots {
 
     /// Ends the transfer of a snapshot that consensus ignored because the log has its entries.
     pub fn finish_ignored(&mut self, cx: &mut Context) {
-        let is_ignored = |it: &mut IncomingTransfer| matches!(it.state, IncomingState::Proposed(_));
+        let is_ignored =
+            |incoming: &mut IncomingTransfer| matches!(incoming.state, IncomingState::Proposed(_));
         if let Some(incoming) = self.incoming.take_if(is_ignored) {
             cx.push(Output::Unstage { hash: incoming.file.hash });
             incoming.acknowledge(cx, TransferStage::Done);

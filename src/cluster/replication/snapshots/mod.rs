@@ -20,6 +20,11 @@
 //! The receiver tells its consensus about the snapshot only when all of it is stored and verified.
 //! After a lost envelope, the sender repeats its offer, and continues at the offset that the
 //! receiver reports.
+//!
+//! Each snapshot file repeats all leases, attributes, dedup windows and positions of records.
+//! [`Snapshots::take_if_due`] limits that cost by the size of the log, which suits a file of any
+//! size, unlike a higher `snapshot_count`. Files with only the changes would be smaller, but a
+//! start would need a chain of them, and damage to one file would break all later ones.
 
 mod handler;
 mod incoming;
@@ -48,7 +53,7 @@ use crate::cluster::replication::context::Context;
 use crate::mvcc::{Mvcc, ValueFiles};
 use crate::state_machine::StateMachine;
 
-/// The size of the freed records in the history files that is never worth a snapshot.
+/// Up to this many bytes of freed records in the history files never cause a snapshot.
 const MIN_FREED_BYTES: u64 = 1 << 20;
 
 /// Writes are refused if values of this size wait for a snapshot and exceed the memory for values.
@@ -72,7 +77,7 @@ pub struct Snapshots {
     saved_value_bytes: u64,
     /// When the last snapshot was started.
     started_at: Instant,
-    /// [`Mvcc::collected`] at that time.
+    /// [`Mvcc::collected`] when the last snapshot was started.
     collected: Option<Revision>,
     /// Values of a damaged file are in memory, and no snapshot has been started since.
     pub is_repair_unsaved: bool,
@@ -94,13 +99,19 @@ pub struct Snapshots {
     last_transfer: u64,
     /// The number of the last request for the records of an incoming snapshot.
     last_request: u64,
-    /// The requests of other members whose records are being read.
+    /// The requests of other members whose records are being read, by member and request number.
     pub reading: VecSet<(NodeId, u64)>,
     pub outgoing: VecMap<NodeId, OutgoingTransfer>,
     pub incoming: Option<IncomingTransfer>,
-    /// The results of outgoing transfers that consensus does not know yet: whether the snapshot was
-    /// sent to the member.
-    pub results: Vec<(NodeId, bool)>,
+    /// The results of outgoing transfers that consensus does not know yet.
+    pub results: Vec<TransferResult>,
+}
+
+/// How the transfer of a snapshot to a member has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TransferResult {
+    pub to: NodeId,
+    pub is_sent: bool,
 }
 
 /// What the snapshot that is being written covers.
@@ -114,7 +125,7 @@ struct SnapshotInProgress {
 }
 
 impl Snapshots {
-    /// `boot` makes transfer numbers unique.
+    /// Creates the state without a snapshot. `boot` makes the numbers of transfers unique.
     pub fn new(boot: BootId) -> Self {
         Self {
             saved: None,
@@ -158,16 +169,18 @@ impl Snapshots {
     ///
     /// After `snapshot_count` entries, a snapshot is due only if the log is also at least as large
     /// as the last snapshot file. That file has all leases and the position of each record, so with
-    /// a limit on the count alone, a large one would be written again and again.
+    /// a limit on the count alone, a large file would be written again and again.
     pub fn take_if_due(&mut self, cx: &mut Context, machine: &StateMachine) {
         // A member that has no state yet is at index 0.
         let entries = machine.applied().0.get().saturating_sub(self.index().get());
         let is_long = self.log_bytes >= self.saved.as_ref().map_or(0, |saved| saved.file_bytes);
         // A put that keeps its value has a short entry.
         let new_bytes = self.log_bytes.max(self.unsaved_value_bytes(machine.mvcc()));
-        // The previous release must refuse the directory, and the next one must accept it.
-        let has_risen = self.saved.as_ref().is_some_and(|it| it.format < machine.format());
-        // Such a snapshot can have the name of the last one, which a follower may be receiving.
+        // After a raise of the format, the directory needs a snapshot in the new format: the
+        // previous release must refuse the directory, and the next release must accept it.
+        let has_risen = self.saved.as_ref().is_some_and(|saved| saved.format < machine.format());
+        // Without new entries, the new snapshot has the file name of the last snapshot. So wait
+        // while a follower may be receiving that file.
         let is_upkeep_due = (self.is_repair_unsaved || self.is_cleanup_due)
             && (entries > 0 || self.outgoing.is_empty());
         // Without new entries, a follower can need a snapshot because the last one is damaged.
@@ -176,6 +189,7 @@ impl Snapshots {
             || is_upkeep_due
             || (entries > 0 && new_bytes >= cx.settings.snapshot_log_bytes)
             || (entries > 0 && entries >= cx.settings.snapshot_count && is_long);
+
         if is_due && !self.is_busy(cx) {
             self.writing = Some(SnapshotInProgress {
                 log_bytes: std::mem::take(&mut self.log_bytes),
@@ -207,7 +221,7 @@ impl Snapshots {
     /// Returns about how much space the snapshots of the applied entries still need.
     pub fn next_bytes(&self, mvcc: &Mvcc) -> u64 {
         let log_bytes = self.log_bytes + self.writing.map_or(0, |writing| writing.log_bytes);
-        // A history file has each key twice.
+        // A history file has each key twice, so the result adds a quarter to the records.
         let records = log_bytes.max(self.unsaved_value_bytes(mvcc));
         // Data that is deleted frees space only after its file is rewritten.
         let rewrite = mvcc.files().map_or(0, |files| files.largest_file_bytes() / 2);
@@ -223,10 +237,12 @@ impl Snapshots {
         let margin = cx.settings.disk_margin_bytes;
         let kept = mvcc.stats().bytes as u64;
         let files = mvcc.files();
-        let has_freed = files.is_some_and(|it| it.record_bytes() > kept + kept / 7 + margin / 16)
+        let has_freed = files
+            .is_some_and(|files| files.record_bytes() > kept + kept / 7 + margin / 16)
             && mvcc.is_gc_complete();
         // The last snapshot may have lacked room for a rewrite, or have ended within a segment. It
-        // may also have kept an older one for a transfer.
+        // may also have kept an older snapshot for a transfer. So another snapshot after a pause
+        // can free more.
         let pause = match self.log_bytes {
             bytes if bytes >= margin / 32 => cx.settings.election,
             0 if !has_freed => cx.settings.stall_timeout() * 6,
@@ -268,6 +284,7 @@ impl Snapshots {
             tracing::info!(%cluster, member, %index, bytes, "saved a snapshot");
         });
         self.set_saved(consensus, file);
+
         // Keep some entries before the snapshot for members that lag slightly. Entries of average
         // size take at most a quarter of `snapshot_log_bytes`.
         let bytes_per_entry = (log_bytes / entries.max(1)).max(1);
@@ -295,7 +312,9 @@ impl Snapshots {
         });
         match received {
             // The sender offers the snapshot again.
-            Some(hash) => drop(self.incoming.take_if(|incoming| incoming.file.hash == hash)),
+            Some(hash) => {
+                self.incoming.take_if(|incoming| incoming.file.hash == hash);
+            }
             None => {
                 let failed = self.writing.take().expect("a snapshot was being written");
                 self.log_bytes += failed.log_bytes;
@@ -307,9 +326,10 @@ impl Snapshots {
         self.retry_at = cx.now.after(self.retry_delay);
     }
 
-    /// Ends the delay after a failure if someone has made room. Runs at least once per tick.
+    /// Ends the delay after a failure if the disk has more room now. Runs at least once per tick.
     ///
-    /// A failed attempt frees its own files, so only more room than before it counts.
+    /// A failed attempt frees its own files, so only room beyond the free space before the attempt
+    /// counts.
     pub fn retry_if_room(&mut self, cx: &Context, free_bytes: u64) {
         if self.writing.is_some() || self.incoming.is_some() {
             return;

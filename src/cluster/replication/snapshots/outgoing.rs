@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Snapshots, WINDOW_CHUNKS, chunk_bytes};
+use super::{Snapshots, TransferResult, WINDOW_CHUNKS, chunk_bytes};
 use crate::base::entry::SnapshotMetadata;
 use crate::base::ids::{NodeId, Term};
 use crate::base::time::Instant;
@@ -62,7 +62,8 @@ impl Snapshots {
         metadata: &SnapshotMetadata,
     ) {
         let Some(file) = self.saved.clone().filter(|saved| saved.metadata == *metadata) else {
-            return self.results.push((to, false));
+            self.refuse_transfer(to);
+            return;
         };
         self.last_transfer =
             self.last_transfer.checked_add(1).expect("transfer numbers do not run out");
@@ -81,6 +82,11 @@ impl Snapshots {
         self.outgoing.insert(to, outgoing);
     }
 
+    /// Records that a transfer which consensus has requested does not start.
+    pub fn refuse_transfer(&mut self, to: NodeId) {
+        self.results.push(TransferResult { to, is_sent: false });
+    }
+
     /// Handles an acknowledgement from a receiver.
     pub fn on_ack(
         &mut self,
@@ -95,11 +101,15 @@ impl Snapshots {
         };
         let Some(outgoing) = self.outgoing.get_mut(&from).filter(is_current) else { return };
         match stage {
-            TransferStage::Done => return self.finish(cx, from, true),
+            TransferStage::Done => {
+                self.finish(cx, from, true);
+                return;
+            }
             TransferStage::Rejected => {
                 // The snapshot is damaged. Take a new one, unless a newer one already exists.
                 self.is_requested |= self.saved.as_ref() == Some(&outgoing.file);
-                return self.finish(cx, from, false);
+                self.finish(cx, from, false);
+                return;
             }
             TransferStage::Receiving => {}
         }
@@ -109,8 +119,10 @@ impl Snapshots {
         // The first response to an offer sets the start offset. It can be lower than an earlier
         // acknowledgement, because a receiver can lose stored chunks when it restarts. Later
         // responses only increase the offset.
-        let first = outgoing.requested.is_none().then_some(stored_bytes);
-        outgoing.acked = first.unwrap_or(outgoing.acked).max(stored_bytes);
+        if outgoing.requested.is_none() || stored_bytes > outgoing.acked {
+            outgoing.acked = stored_bytes;
+        }
+
         let mut requested = outgoing.requested.unwrap_or(stored_bytes).max(stored_bytes);
         let chunk_bytes = chunk_bytes(cx.peers.max_envelope_bytes(from));
         let window = WINDOW_CHUNKS * u64::from(chunk_bytes);
@@ -134,10 +146,10 @@ impl Snapshots {
     }
 
     /// Ends an outgoing transfer. Consensus must learn the result (R14).
-    fn finish(&mut self, cx: &Context, to: NodeId, sent: bool) {
+    fn finish(&mut self, cx: &Context, to: NodeId, is_sent: bool) {
         let file = self.outgoing.remove(&to).expect("the transfer is running").file;
-        self.results.push((to, sent));
-        if sent {
+        self.results.push(TransferResult { to, is_sent });
+        if is_sent {
             let peer = cx.peers.name(to);
             let index = file.metadata.index;
             let bytes = file.file_bytes;
@@ -158,7 +170,7 @@ impl Snapshots {
         offset: u64,
         bytes: bytes::Bytes,
     ) {
-        let outgoing = self.outgoing.get_mut(&to).filter(|it| it.transfer == transfer);
+        let outgoing = self.outgoing.get_mut(&to).filter(|outgoing| outgoing.transfer == transfer);
         let Some(outgoing) = outgoing else { return };
         outgoing.pending_reads =
             outgoing.pending_reads.checked_sub(1).expect("the transfer has requested the chunk");
@@ -167,7 +179,7 @@ impl Snapshots {
 
     /// Ends a transfer whose snapshot file no longer exists, if it is still running.
     pub fn on_chunk_lost(&mut self, cx: &Context, to: NodeId, transfer: u64) {
-        if self.outgoing.get(&to).is_some_and(|it| it.transfer == transfer) {
+        if self.outgoing.get(&to).is_some_and(|outgoing| outgoing.transfer == transfer) {
             self.finish(cx, to, false);
         }
     }
@@ -191,10 +203,13 @@ impl Snapshots {
                 cx.send(to, &outgoing.offer());
             }
         }
-        stalled.into_iter().for_each(|to| self.finish(cx, to, false));
+        for to in stalled {
+            self.finish(cx, to, false);
+        }
+
         self.send_request(cx, false);
         // A sender that has disappeared must not prevent this member from taking snapshots itself.
         // The staged bytes stay on disk: if the same file is offered again, the transfer resumes.
-        drop(self.incoming.take_if(|incoming| incoming.is_stalled(now, stall_timeout)));
+        self.incoming.take_if(|incoming| incoming.is_stalled(now, stall_timeout));
     }
 }

@@ -30,8 +30,10 @@ pub(super) struct RecordsRequest {
 impl Snapshots {
     /// Requests the records that the staged snapshot still lacks.
     pub fn on_records_wanted(&mut self, cx: &mut Context, hash: u64, positions: PositionList) {
-        let incoming = self.incoming.as_mut().filter(|incoming| incoming.file.hash == hash);
-        if let Some(incoming) = incoming.filter(|it| matches!(it.state, IncomingState::Verifying)) {
+        if let Some(incoming) = &mut self.incoming
+            && incoming.file.hash == hash
+            && matches!(incoming.state, IncomingState::Verifying)
+        {
             self.last_request += 1;
             incoming.last_heard = cx.now;
             incoming.state = IncomingState::Fetching(RecordsRequest { positions, sent_at: cx.now });
@@ -70,14 +72,18 @@ impl Snapshots {
         &mut self,
         cx: &mut Context,
         mvcc: &Mvcc,
-        (to, request): (NodeId, u64),
+        to: NodeId,
+        request: u64,
         positions: PositionList,
     ) {
         let pending = self.reading.iter().filter(|(member, _)| *member == to).count();
-        if pending >= MAX_READS_PER_MEMBER || !self.reading.insert((to, request)) {
+        if pending >= MAX_READS_PER_MEMBER || self.reading.contains(&(to, request)) {
             return;
         }
-        // The transfer keeps the files of its snapshot, whose records may be freed by now.
+        self.reading.insert((to, request));
+
+        // Read from the files of the snapshot in transfer, if there is one. The current files may
+        // no longer have its records.
         let transfer = self.outgoing.get(&to).and_then(|outgoing| outgoing.files.clone());
         let files = transfer.or_else(|| mvcc.files());
         let reader = mvcc.reader();
@@ -95,9 +101,8 @@ impl Snapshots {
         request: u64,
         records: Option<Bytes>,
     ) {
-        if self.reading.remove(&(to, request))
-            && let Some(records) = records
-        {
+        let was_pending = self.reading.remove(&(to, request));
+        if was_pending && let Some(records) = records {
             cx.send(to, &EnvelopeBody::Records { request, records });
         }
     }

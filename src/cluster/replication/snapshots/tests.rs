@@ -36,7 +36,8 @@ fn a_lost_chunk_ends_only_the_transfer_that_it_was_read_for() {
     snapshots.on_chunk_lost(&cx, PEER, 1);
     assert_eq!((snapshots.results.len(), snapshots.outgoing.len()), (0, 1));
     snapshots.on_chunk_lost(&cx, PEER, 2);
-    assert_eq!((&snapshots.results[..], snapshots.outgoing.len()), (&[(PEER, false)][..], 0));
+    assert_eq!(snapshots.results, [TransferResult { to: PEER, is_sent: false }]);
+    assert_eq!(snapshots.outgoing.len(), 0);
 }
 
 /// Completes all pending reads from disk and returns their offsets.
@@ -134,7 +135,8 @@ fn only_room_from_elsewhere_ends_the_delay_after_a_failed_snapshot() {
             assert!(offer(&mut snapshots, &mut cx, 1));
             snapshots.retry_if_room(&cx, 0);
             snapshots.on_failed(&cx, Some(1), "the disk is full".to_owned());
-            [0, free_bytes].into_iter().for_each(|bytes| snapshots.retry_if_room(&cx, bytes));
+            snapshots.retry_if_room(&cx, 0);
+            snapshots.retry_if_room(&cx, free_bytes);
             assert!(snapshots.is_busy(&cx), "after failure {failure}");
         }
         snapshots.retry_if_room(&cx, 2 * free_bytes);

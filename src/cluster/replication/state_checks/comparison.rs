@@ -31,7 +31,7 @@ pub struct HashComparison {
     pub own: HashReport,
     /// The configuration as of the entry.
     conf: ConfState,
-    /// The hashes of the voters, including that of this member if it votes.
+    /// The hashes of the voters, including the hash of this member if it votes.
     hashes: VecMap<NodeId, u64>,
 }
 
@@ -56,14 +56,15 @@ impl HashComparison {
 
     /// Returns whether a majority of the voters agrees on another hash.
     ///
-    /// The only voter is a majority too, but one faulty member must not cost another its data.
+    /// The only voter is a majority too, but one faulty member must not cost another member its
+    /// data. So at least two voters must agree.
     pub fn is_outvoted(&self) -> bool {
-        let count = |hash: u64| self.hashes.values().filter(|it| **it == hash).count();
+        let count = |hash: u64| self.hashes.values().filter(|other| **other == hash).count();
         let mut others = self.hashes.values().filter(|hash| **hash != self.own.hash);
         others.any(|hash| count(*hash) > 1 && self.has_majority(*hash))
     }
 
-    /// Returns whether a voter has another hash, and no majority confirms that of this member.
+    /// Returns whether a voter has another hash, and no majority confirms this member's hash.
     pub fn is_disputed(&self) -> bool {
         !self.differing().is_empty() && !self.is_confirmed()
     }
@@ -107,7 +108,9 @@ mod tests {
         let conf =
             ConfState { voters: ids(voters), voters_outgoing: ids(outgoing), ..Default::default() };
         let mut comparison = HashComparison::new(NodeId::new(1), report(7), conf);
-        hashes.iter().for_each(|(id, hash)| comparison.add(NodeId::new(*id), &report(*hash)));
+        for (id, hash) in hashes {
+            comparison.add(NodeId::new(*id), &report(*hash));
+        }
         comparison
     }
 

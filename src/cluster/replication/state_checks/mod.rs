@@ -53,8 +53,10 @@ pub struct StateChecks {
     confirmed: Index,
     /// Since when the snapshot for each member has waited for a check.
     waiting: VecMap<NodeId, Instant>,
-    /// The voters that differed and that were missing in the last check, so each is logged once.
-    logged: (Vec<NodeId>, Vec<NodeId>),
+    /// The voters that differed in the last check. The same list is not logged again.
+    logged_differing: Vec<NodeId>,
+    /// The voters that were missing in the last check. The same list is not logged again.
+    logged_missing: Vec<NodeId>,
     /// Whether a voter had another hash, and no majority has confirmed this member since.
     pub has_alarm: bool,
     /// The last check in which all voters had the hash of this member.
@@ -65,7 +67,8 @@ pub struct StateChecks {
 #[derive(Debug)]
 struct RunningCheck {
     comparison: HashComparison,
-    /// When this member first asked for the hashes. Of many checks in a row, it asks for the last.
+    /// When this member first asked for the hashes. It asks at the next tick, and so only for the
+    /// last of many checks in a row.
     asked_at: Option<Instant>,
     retry_at: Instant,
 }
@@ -79,7 +82,8 @@ impl StateChecks {
             running: None,
             confirmed: Index::default(),
             waiting: VecMap::new(),
-            logged: Default::default(),
+            logged_differing: Vec::new(),
+            logged_missing: Vec::new(),
             has_alarm: false,
             passed: Index::default(),
         }
@@ -99,9 +103,11 @@ impl StateChecks {
         }
         self.own.push_back(own);
         self.next_at = cx.now.after(cx.settings.state_check_interval);
-        // The new check replaces one whose responses may still be on their way.
+
+        // The new check replaces the running check, whose responses may still be on their way. So
+        // report the result of the running check only if it is late or disputed.
         let is_late = |at| cx.now.since(at) >= cx.settings.election / 2;
-        if self.running.as_ref().is_some_and(|it| it.asked_at.is_some_and(is_late))
+        if self.running.as_ref().is_some_and(|running| running.asked_at.is_some_and(is_late))
             || self.is_disputed()
         {
             self.finish(cx);
@@ -112,14 +118,17 @@ impl StateChecks {
     }
 
     fn is_disputed(&self) -> bool {
-        self.has_alarm || self.running.as_ref().is_some_and(|it| it.comparison.is_disputed())
+        self.has_alarm
+            || self.running.as_ref().is_some_and(|running| running.comparison.is_disputed())
     }
 
     /// Asks the voters whose hashes are missing, or ends the running check at its deadline.
     fn ask(&mut self, cx: &mut Context) {
         let Some(running) = &mut self.running else { return };
-        if cx.now.since(*running.asked_at.get_or_insert(cx.now)) >= cx.settings.stall_timeout() {
-            return self.finish(cx);
+        let asked_at = *running.asked_at.get_or_insert(cx.now);
+        if cx.now.since(asked_at) >= cx.settings.stall_timeout() {
+            self.finish(cx);
+            return;
         }
         if cx.now >= running.retry_at {
             running.retry_at = cx.now.after(cx.settings.retry_interval());
@@ -149,7 +158,8 @@ impl StateChecks {
         }
         if comparison.is_confirmed() {
             self.confirmed = comparison.own.index;
-            if std::mem::take(&mut self.has_alarm) {
+            if self.has_alarm {
+                self.has_alarm = false;
                 cx.report(move |cluster, member| {
                     tracing::info!(%cluster, member, "a majority confirms this member again");
                 });
@@ -173,9 +183,11 @@ impl StateChecks {
         // A member that was replaced meanwhile needs no attention.
         missing.retain(|id| cx.peers.is_member(*id));
         cx.counters.incomplete_checks += u64::from(!missing.is_empty());
+
         let peers = names(cx, &differing);
         if comparison.is_disputed() {
-            if !std::mem::replace(&mut self.has_alarm, true) {
+            if !self.has_alarm {
+                self.has_alarm = true;
                 cx.report(move |cluster, member| {
                     tracing::error!(
                         %cluster, member, %index, peers,
@@ -183,7 +195,7 @@ impl StateChecks {
                     );
                 });
             }
-        } else if !differing.is_empty() && differing != self.logged.0 {
+        } else if !differing.is_empty() && differing != self.logged_differing {
             cx.report(move |cluster, member| {
                 tracing::warn!(
                     %cluster, member, %index, peers,
@@ -191,7 +203,7 @@ impl StateChecks {
                 );
             });
         }
-        if !missing.is_empty() && missing != self.logged.1 {
+        if !missing.is_empty() && missing != self.logged_missing {
             let peers = names(cx, &missing);
             cx.report(move |cluster, member| {
                 tracing::warn!(
@@ -200,7 +212,8 @@ impl StateChecks {
                 );
             });
         }
-        self.logged = (differing, missing);
+        self.logged_differing = differing;
+        self.logged_missing = missing;
     }
 }
 
@@ -215,8 +228,8 @@ pub struct StateCheckHandler<'a> {
 }
 
 impl<'a> StateCheckHandler<'a> {
-    pub fn new(node: &'a mut ServingState, replica: &'a mut Replica) -> Self {
-        let ServingState { cx, machine, disk, .. } = node;
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+        let ServingState { cx, machine, disk, .. } = serving;
         let Replica { consensus, checks, admission, .. } = replica;
         Self { cx, machine, disk, consensus, checks, admission }
     }
@@ -229,15 +242,18 @@ impl<'a> StateCheckHandler<'a> {
         let Self { cx, checks, .. } = self;
         checks.waiting.retain(|_, since| cx.now.since(*since) < cx.settings.election * 2);
         // A check must not use up the reserve of a full disk.
-        if cx.is_leader()
+        let is_due = cx.is_leader()
             && cx.now >= checks.next_at
             && is_enabled(cx)
             && (self.machine.members().len() > 1 || checks.has_alarm)
-            && self.disk.refusal(cx).is_none()
-            && self.consensus.propose(vec![cx.encode_once(&Command::CheckState)]).is_ok()
-        {
-            checks.next_at = cx.now.after(cx.settings.state_check_interval);
-            checks.proposed = self.consensus.last_index();
+            && self.disk.refusal(cx).is_none();
+        if is_due {
+            let result = self.consensus.propose(vec![cx.encode_once(&Command::CheckState)]);
+            // If the log rejects the entry, the next tick tries again.
+            if result.is_ok() {
+                checks.next_at = cx.now.after(cx.settings.state_check_interval);
+                checks.proposed = self.consensus.last_index();
+            }
         }
         checks.ask(cx);
         self.evaluate();
@@ -246,7 +262,7 @@ impl<'a> StateCheckHandler<'a> {
     /// Handles the hash of another member.
     pub fn on_hash(&mut self, from: NodeId, report: &HashReport, wants_reply: bool) {
         let own = self.checks.own.iter().find(|own| own.is_comparable(report));
-        if let Some(&report) = own.filter(|_| wants_reply) {
+        if wants_reply && let Some(&report) = own {
             self.cx.send(from, &EnvelopeBody::Hash { report, wants_reply: false });
         }
         if let Some(running) = &mut self.checks.running {
@@ -256,8 +272,9 @@ impl<'a> StateCheckHandler<'a> {
     }
 
     fn evaluate(&mut self) {
-        if self.checks.evaluate(self.cx) {
-            // This only saves the others an election timeout.
+        let has_diverged = self.checks.evaluate(self.cx);
+        if has_diverged {
+            // Resigning is not needed for safety. It saves the other members an election timeout.
             resign(self.cx, self.machine, self.consensus);
             self.admission.end(ReplicaEnd::Diverged);
         }
@@ -294,6 +311,6 @@ fn is_enabled(cx: &Context) -> bool {
 }
 
 fn names(cx: &Context, ids: &[NodeId]) -> String {
-    let name = |id: &NodeId| Some(cx.peers.name(*id)).filter(|it| !it.is_empty());
+    let name = |id: &NodeId| Some(cx.peers.name(*id)).filter(|name| !name.is_empty());
     ids.iter().map(|id| name(id).unwrap_or_else(|| id.to_string())).collect::<Vec<_>>().join(", ")
 }

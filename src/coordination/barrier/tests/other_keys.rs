@@ -27,7 +27,9 @@ fn other_keys_in_the_directory_are_no_participants() {
         let mut leaving = [first, second].map(BarrierGuard::leave);
         assert!(notify_and_poll(&node, &mut leaving[0]).is_none());
         leaving.reverse();
-        leaving.iter_mut().for_each(|it| assert!(notify_and_poll(&node, it).unwrap().unwrap()));
+        for call in &mut leaving {
+            assert!(notify_and_poll(&node, call).unwrap().unwrap());
+        }
     }
     let left = ["d%2Fwaiters/ready", "d/waiters/note", "d/waiters/owned"]
         .map(|key| format!("#double-barrier/{key}"));

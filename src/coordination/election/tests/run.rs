@@ -89,7 +89,7 @@ fn an_error_that_cannot_pass_ends_the_candidate() {
         let ended =
             poll_once(&mut pin!(election.lead("one", async |_| Ok::<_, Error>(())))).unwrap();
         let blocking = election.lead("one", async |_| Ok::<_, Error>(())).wait();
-        assert_eq!(ended.as_ref().err().map(Error::kind), blocking.err().map(|it| it.kind()));
+        assert_eq!(ended.as_ref().err().map(Error::kind), blocking.err().map(|error| error.kind()));
         ended
     };
     assert!(lead("").unwrap_err().is_invalid());

@@ -16,6 +16,7 @@ fn a_cancelled_acquire_leaves_the_queue() {
     assert_eq!(keys(&store).len(), 2);
     drop(second);
     assert_eq!(keys(&store).len(), 1);
+
     // A call that times out leaves the queue too.
     let mut third = store.lock("l").acquire(&sessions[1]).timeout(secs(1));
     assert!(poll_once(&mut third).is_none());
@@ -63,9 +64,9 @@ fn a_key_that_may_have_been_created_is_deleted() {
     assert!(error.is_unknown(), "{error}");
     assert_eq!(keys(&store).len(), 1);
     assert!(node.take_held().is_empty(), "the node decides when to delete it");
-    let left = node.take_keys_to_delete();
-    assert!(left.len() == 1 && !left[0].key_exists, "{left:?}");
-    node.apply_write(&left[0].command);
+    let deletions = node.take_keys_to_delete();
+    assert!(deletions.len() == 1 && !deletions[0].key_exists, "{deletions:?}");
+    node.apply_write(&deletions[0].command);
     assert!(keys(&store).is_empty());
 }
 
@@ -82,9 +83,9 @@ fn a_key_that_a_dropped_call_may_have_created_is_deleted() {
     node.set_response(FakeResponse::UnknownOutcome);
     node.respond();
     assert!(node.take_held().is_empty(), "the node decides when to delete it");
-    let left = node.take_keys_to_delete();
-    assert!(left.len() == 1 && !left[0].key_exists, "{left:?}");
-    node.apply_write(&left[0].command);
+    let deletions = node.take_keys_to_delete();
+    assert!(deletions.len() == 1 && !deletions[0].key_exists, "{deletions:?}");
+    node.apply_write(&deletions[0].command);
     assert!(keys(&store).is_empty());
 }
 
@@ -99,7 +100,9 @@ fn too_many_pending_deletions_reject_new_entries() {
         let pending_deletion = PendingDeletion { command, key_exists: true };
         node.managed_leases()[0].releases.delete_later(pending_deletion);
     };
-    (1..MAX_PENDING_DELETIONS).for_each(add_pending_deletion);
+    for key in 1..MAX_PENDING_DELETIONS {
+        add_pending_deletion(key);
+    }
     let guard = acquired(&store, &session);
     add_pending_deletion(0);
     let refused = store.lock("other").acquire(&session).wait().unwrap_err();
@@ -128,6 +131,7 @@ fn a_write_that_times_out_is_repeated() {
     node.respond();
     let guard = notify_and_poll(&node, &mut acquire).unwrap().unwrap();
     assert!(node.take_keys_to_delete().is_empty(), "no other key was created");
+
     // `try_acquire` does not repeat its read after a timeout.
     node.set_mode(FakeMode::RespondAtOnce);
     drop(guard);

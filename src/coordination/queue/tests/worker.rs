@@ -15,7 +15,9 @@ fn run<F: Future + Unpin>(node: &FakeNode, worker: &mut F) -> Option<F::Output> 
 fn the_result_of_the_work_ends_the_claim() {
     let (node, queue, _session) = open_queue();
     let ids = ["ok", "error", "panic", "own ack", "reject", "postpone"];
-    ids.into_iter().for_each(|id| enqueue(&queue, id));
+    for id in ids {
+        enqueue(&queue, id);
+    }
     let has_continued = Cell::new(false);
     let worker = queue.work(async |job| {
         match job.id() {
@@ -46,7 +48,9 @@ fn the_result_of_the_work_ends_the_claim() {
 #[test]
 fn a_worker_claims_only_what_it_starts_and_drops_work_after_its_time_limit() {
     let (node, queue, _session) = open_queue();
-    ["a", "b", "c"].into_iter().for_each(|id| enqueue(&queue, id));
+    for id in ["a", "b", "c"] {
+        enqueue(&queue, id);
+    }
     let running = Arc::new(());
     let worker = queue.work(async |job| {
         let _running = Arc::clone(&running);
@@ -77,7 +81,9 @@ fn a_worker_outlasts_a_panic_in_work_that_it_drops() {
         }
     }
     let (node, queue, _session) = open_queue();
-    ["a", "b"].into_iter().for_each(|id| enqueue(&queue, id));
+    for id in ["a", "b"] {
+        enqueue(&queue, id);
+    }
     let worker = queue.work(async |job| {
         if job.id() == "a" {
             let _guard = PanicOnDrop;
@@ -96,7 +102,9 @@ fn a_worker_outlasts_a_panic_in_work_that_it_drops() {
 #[test]
 fn a_graceful_stop_lets_jobs_finish_and_costs_no_attempt() {
     let (node, queue, _session) = open_queue();
-    ["polite", "slow", "unstarted"].into_iter().for_each(|id| enqueue(&queue, id));
+    for id in ["polite", "slow", "unstarted"] {
+        enqueue(&queue, id);
+    }
     let kept = RefCell::new(None);
     let worker = queue.work(async |job| {
         if job.id() == "polite" {
@@ -147,7 +155,9 @@ fn failed_requests_are_repeated_and_end_no_other_job() {
 #[test]
 fn the_ack_and_the_next_claim_are_in_flight_together() {
     let (node, queue, _session) = open_queue();
-    ["a", "b"].into_iter().for_each(|id| enqueue(&queue, id));
+    for id in ["a", "b"] {
+        enqueue(&queue, id);
+    }
     let worker = queue.work(async |_| {
         node.set_mode(FakeMode::Hold);
         anyhow::Ok(())
@@ -155,7 +165,7 @@ fn the_ack_and_the_next_claim_are_in_flight_together() {
     let mut worker = worker.ttl(LONG_TTL);
     assert!(run(&node, &mut worker).is_none());
     let mut held = node.take_held();
-    assert_eq!(held.iter().filter(|it| it.request.is_write()).count(), 2);
+    assert_eq!(held.iter().filter(|submission| submission.request.is_write()).count(), 2);
 
     // Only the claim completes. The job has not started, so dropping the worker releases it.
     node.hold(held.split_off(1));
@@ -171,7 +181,9 @@ fn the_ack_and_the_next_claim_are_in_flight_together() {
 #[test]
 fn a_job_that_cannot_be_decoded_fails_and_holds_up_no_other() {
     let (node, bytes, _session) = open_queue();
-    ["error", "panic", "good"].into_iter().for_each(|id| enqueue(&bytes, id));
+    for id in ["error", "panic", "good"] {
+        enqueue(&bytes, id);
+    }
     let decode = |value: &[u8]| match value {
         b"error" => Err(Error::new(ErrorKind::Undecodable, "é".repeat(100))),
         b"panic" => std::panic::resume_unwind(Box::new(7)),

@@ -48,7 +48,8 @@ proptest! {
             for (at, caller) in callers.iter().enumerate() {
                 let can_hold = match permits {
                     Some(permits) => at < permits,
-                    None => callers[..at].iter().all(|it| !it.is_writer && !caller.is_writer),
+                    None if caller.is_writer => at == 0,
+                    None => callers[..at].iter().all(|earlier| !earlier.is_writer),
                 };
                 prop_assert_eq!(caller.guard.is_some(), can_hold);
             }

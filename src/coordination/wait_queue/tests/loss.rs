@@ -15,18 +15,18 @@ use super::*;
 fn a_resignation_wakes_the_tasks_that_wait_for_the_loss() {
     let (node, store) = responding_node();
     let session = open_session(&store);
-    let leads = store.election("e").campaign(&session, "me").wait().unwrap();
+    let leadership = store.election("e").campaign(&session, "me").wait().unwrap();
     let signals = [(); 3].map(|()| WakeSignal::new());
-    let mut outranked = leads.outranked();
+    let mut outranked = leadership.outranked();
     assert!(signals[2].poll(&mut outranked).is_none());
-    let mut waits = [(); 2].map(|()| leads.lost());
+    let mut waits = [(); 2].map(|()| leadership.lost());
     for (signal, lost) in signals.iter().zip(&mut waits) {
         assert!(signal.poll(lost).is_none());
     }
     let [mut lost, given_up] = waits;
     drop(given_up);
     node.set_mode(FakeMode::Hold);
-    let mut resign = leads.resign();
+    let mut resign = leadership.resign();
     assert!(poll_once(&mut resign).is_none());
     assert_eq!(signals.map(|signal| signal.take_count()), [1, 0, 1]);
     assert!(poll_once(&mut lost).is_some() && poll_once(&mut outranked).is_some());
@@ -70,13 +70,13 @@ fn a_proclamation_with_a_lease_that_is_due_fails() {
         store.grant(Duration::from_secs(9)).wait().unwrap();
     }
     let session = open_session(&store);
-    let leads = store.election("e").campaign(&session, "me").wait().unwrap();
+    let leadership = store.election("e").campaign(&session, "me").wait().unwrap();
     // The TTL of new leases starts at the first tick of a term.
     node.apply_write(&Command::Tick { advance: 0 });
     node.apply_write(&Command::Tick { advance: 10_001 });
-    assert!(!leads.is_lost(), "as far as this member knows");
-    let error = leads.proclaim("you").wait().unwrap_err();
-    assert!(error.is_lost() && leads.is_lost(), "{error}");
+    assert!(!leadership.is_lost(), "as far as this member knows");
+    let error = leadership.proclaim("you").wait().unwrap_err();
+    assert!(error.is_lost() && leadership.is_lost(), "{error}");
 }
 
 /// REC-17: A waiting candidate moves to the end of the queue when one with a higher priority
@@ -102,13 +102,13 @@ fn a_candidate_enters_again_after_an_unknown_outcome() {
     node.set_response(FakeResponse::Normal);
     node.set_mode(FakeMode::RespondAtOnce);
     assert!(notify_and_poll(&node, &mut second).is_none(), "it creates another one");
-    for left in node.take_keys_to_delete() {
-        node.apply_write(&left.command);
+    for deletion in node.take_keys_to_delete() {
+        node.apply_write(&deletion.command);
     }
     drop(first);
     drop(notify_and_poll(&node, &mut third).unwrap().unwrap());
-    let leads = notify_and_poll(&node, &mut second).unwrap().unwrap();
-    assert_eq!(store.election("e").leader().wait().unwrap().unwrap().token, leads.token());
+    let leadership = notify_and_poll(&node, &mut second).unwrap().unwrap();
+    assert_eq!(store.election("e").leader().wait().unwrap().unwrap().token, leadership.token());
     let left = store.range(KeyRange::prefix(reserved("#election/e/"))).wait().unwrap().count;
     assert_eq!(left, 1, "no key of an earlier entry");
 }

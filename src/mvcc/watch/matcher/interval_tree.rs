@@ -72,12 +72,19 @@ impl<T> Default for IntervalTree<T> {
 impl<T> IntervalTree<T> {
     /// Returns the value of exactly this range, or inserts one that `make` creates.
     pub(super) fn entry(&mut self, range: &KeyRange, make: impl FnOnce() -> T) -> &T {
-        let (new, node) = match self.root {
-            Some(ref mut root) => (root.insert(range, make), root.nearest(&sort_key(range))),
-            None => (true, &**self.root.insert(IntervalNode::leaf(range, make))),
-        };
-        self.len += usize::from(new);
-        &node.value
+        match self.root {
+            Some(ref mut root) => {
+                let is_new = root.insert(range, make);
+                self.len += usize::from(is_new);
+                // A rotation may have moved the node, so search for it after the insertion.
+                &root.nearest(&sort_key(range)).value
+            }
+            None => {
+                let root = self.root.insert(IntervalNode::leaf(range, make));
+                self.len += 1;
+                &root.value
+            }
+        }
     }
 
     /// Removes the entry of exactly this range and returns its value.
@@ -175,17 +182,17 @@ impl<T> IntervalNode<T> {
     /// Inserts a node for this range into the subtree, if there is none. Returns whether it did.
     fn insert(self: &mut Box<Self>, range: &KeyRange, make: impl FnOnce() -> T) -> bool {
         let Some(side) = self.side_of(&sort_key(range)) else { return false };
-        let new = match self.child_mut(side) {
+        let is_new = match self.child_mut(side) {
             Some(child) => child.insert(range, make),
-            none => {
-                *none = Some(Self::leaf(range, make));
+            vacant => {
+                *vacant = Some(Self::leaf(range, make));
                 true
             }
         };
-        if new {
+        if is_new {
             self.balance();
         }
-        new
+        is_new
     }
 
     /// Restores the balance, `height` and `max_end` after a node was added or removed below.
@@ -197,7 +204,8 @@ impl<T> IntervalNode<T> {
             Less | Equal => ChildSide::Right,
         };
         if left.abs_diff(right) < 2 {
-            return self.update();
+            self.update();
+            return;
         }
         if let Some(child) = self.child_mut(higher_side)
             && height(child.child(higher_side.other())) > height(child.child(higher_side))

@@ -15,10 +15,10 @@ use crate::base::format::Format;
 use crate::base::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
 use crate::base::sync::oneshot;
 use crate::cluster::consensus::Ticket;
+use crate::cluster::io::DiskInput;
 use crate::cluster::lifecycle::{DirectoryState, RecoveredMember};
 use crate::cluster::members::SecretSeed;
-use crate::cluster::replication::StoredLog;
-use crate::cluster::replication::{MemberIdentity, ReplicaSettings};
+use crate::cluster::replication::{MemberIdentity, ReplicaSettings, StoredLog};
 use crate::mvcc::KeyRange;
 use crate::mvcc::watch::{CursorOutput, EventCursor, Notifier, WatchSpec};
 use crate::node::driver::mailbox::MailboxLimits;
@@ -120,7 +120,9 @@ impl SingleMember {
         };
         let responses = driver.run_once(clock, mailbox, execute).unwrap();
         responses.send(mailbox);
-        written.drain(..).for_each(|ticket| mailbox.push_report(Input::Persisted(ticket)));
+        for ticket in written.drain(..) {
+            mailbox.push_report(Input::Disk(DiskInput::Persisted(ticket)));
+        }
     }
 
     /// Runs iterations until no input is queued.
@@ -157,15 +159,11 @@ fn submit(
 }
 
 fn roomy_limits() -> Limits {
-    let quota_bytes = u64::MAX;
-    let max_pending_requests = 100;
-    let max_pending_bytes = 64 << 20;
-    let election_timeout = crate::cluster::replication::test_settings().election;
     Limits {
-        quota_bytes,
-        max_pending_requests,
-        max_pending_bytes,
-        election_timeout,
+        quota_bytes: u64::MAX,
+        max_pending_requests: 100,
+        max_pending_bytes: 64 << 20,
+        election_timeout: crate::cluster::replication::test_settings().election,
         ..Limits::default()
     }
 }
@@ -266,7 +264,7 @@ fn timers_do_not_block_requests() {
         receivers.push(receiver);
     }
     let rejected = |receiver: &mut oneshot::Receiver<Result<Response>>| {
-        receiver.try_recv().is_ok_and(|receiver| receiver.unwrap_err().is_overloaded())
+        receiver.try_recv().is_ok_and(|response| response.unwrap_err().is_overloaded())
     };
     let rejected = receivers.iter_mut().map(rejected).filter(|rejected| *rejected).count();
     assert_eq!(rejected, 10, "timers have the same limit as requests");
@@ -303,7 +301,8 @@ fn garbage_collection_keeps_pace_with_writes() {
         for round in 0..rounds {
             for key in 0..5 {
                 let payload = put_command(key).encode();
-                drop(member.submit(Request::Write(payload)));
+                // The test does not wait for the response.
+                let _ = member.submit(Request::Write(payload));
             }
             member.run_until_idle();
             // In every fourth round, a tick passes. The leader then compacts the history.

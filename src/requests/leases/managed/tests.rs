@@ -86,7 +86,7 @@ fn all_registered_tasks_are_woken_once() {
     lease.end(at(0));
     lease.wakers.wake();
     lease.wakers.wake();
-    assert_eq!(signals.map(|bell| bell.take_count()), [1, 1, 0]);
+    assert_eq!(signals.map(|signal| signal.take_count()), [1, 1, 0]);
 }
 
 #[test]

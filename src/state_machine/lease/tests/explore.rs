@@ -189,7 +189,9 @@ impl RenewalModel {
                 holder.is_over |= now >= holder.deadline;
                 let first = (0..2).find(|other| self.leases.get(lease(*other)).is_some());
                 holder.has_lock = first == Some(number) && !holder.is_over;
-                holder.has_lock.then_some(())?;
+                if !holder.has_lock {
+                    return None;
+                }
             }
             _ => return None,
         }
@@ -205,7 +207,9 @@ impl RenewalModel {
     }
 
     fn relying_holders(&self) -> usize {
-        let relies = |it: &&LockHolderModel| it.has_lock && !it.is_over && self.now < it.deadline;
+        let relies = |holder: &&LockHolderModel| {
+            holder.has_lock && !holder.is_over && self.now < holder.deadline
+        };
         self.holders.iter().filter(relies).count()
     }
 }

@@ -71,7 +71,10 @@ fn an_eviction_removes_no_voter() {
     for id in [four, THREE, learner] {
         assert_eq!(log.change(MemberChange::Evict { id }), Ok(id));
     }
-    assert_eq!(log.members().iter().map(|it| it.id).collect::<Vec<_>>(), [ONE, TWO, THREE, four]);
+    assert_eq!(
+        log.members().iter().map(|member| member.id).collect::<Vec<_>>(),
+        [ONE, TWO, THREE, four]
+    );
 }
 
 /// MEM-45.
@@ -179,7 +182,7 @@ fn a_running_node_can_take_a_recorded_address_but_a_request_cannot() {
     }));
     assert_eq!(log.propose(&announce).response, CommandResponse::Announced);
     log.change(joining("d", "host:2", None, (NodeId::new(4), Incarnation::new(4)))).unwrap();
-    let addresses: Vec<_> = log.members().iter().map(|it| it.address.as_str()).collect();
+    let addresses: Vec<_> = log.members().iter().map(|member| member.address.as_str()).collect();
     assert_eq!(addresses, ["host:2", "host:2", "host:3", "host:2"]);
     let moved = MemberChange::Move { id: THREE, address: "host:2".into() };
     for change in [invite("e", "host:2", None), moved] {

@@ -53,10 +53,8 @@ fn entries_of_released_segments_may_have_been_replaced() {
 /// The power fails after the entries are written and before the hard state is.
 #[test]
 fn a_term_is_not_lost_while_its_entries_are_there() {
-    let term = Term::new(2);
-    let vote = NodeId::new(3);
     let commit = Index::new(39);
-    let before = HardState { term, vote, commit };
+    let before = HardState { term: Term::new(2), vote: NodeId::new(3), commit };
     let mut log = log();
     log.add_record(WalRecord::HardState(before), BEFORE).unwrap();
     add_entry(&mut log, at(40, 2)).unwrap();

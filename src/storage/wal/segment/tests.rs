@@ -22,12 +22,10 @@ const SEGMENT_BYTES: u64 = 16 << 10;
 const BEFORE: LogPosition = LogPosition { index: Index::new(1), term: Term::new(1) };
 
 fn config(disk: &MemoryDisk) -> WalConfig {
-    let vfs = Arc::new(disk.clone());
-    let dir = PathBuf::new();
     WalConfig {
         format: crate::storage::DirFormat::default(),
-        vfs,
-        dir,
+        vfs: Arc::new(disk.clone()),
+        dir: PathBuf::new(),
         segment_bytes: SEGMENT_BYTES,
         owner: OWNER,
     }
@@ -97,10 +95,12 @@ fn later_writes_do_not_complete_a_truncated_record() {
     let disk = MemoryDisk::new();
     let next = RECORDS_OFFSET + SECTOR_BYTES as u64;
     let mut segment = create(&disk, None);
-    let index = BEFORE.index.next();
-    let term = BEFORE.term;
-    let data = Bytes::from_static(&[1; 332]);
-    let entry = Entry { index, term, kind: EntryKind::Normal, data };
+    let entry = Entry {
+        index: BEFORE.index.next(),
+        term: BEFORE.term,
+        kind: EntryKind::Normal,
+        data: Bytes::from_static(&[1; 332]),
+    };
     segment.put_entry(&entry);
     segment.sync().unwrap();
     let end = segment.synced_end();
@@ -215,10 +215,15 @@ proptest! {
             boot,
         };
         let last_before = LogPosition { index: Index::new(index), term: Term::new(term) };
-        let seed = 0;
-        let file_id = 0;
-        let header = SegmentHeader { format: crate::Format::FIRST,
-            owner, sequence, last_before, previous_chain, seed, file_id, synced_length,
+        let header = SegmentHeader {
+            format: Format::FIRST,
+            owner,
+            sequence,
+            last_before,
+            previous_chain,
+            seed: 0,
+            file_id: 0,
+            synced_length,
         };
         let header = header.with_seed(reused);
         let disk = MemoryDisk::new();

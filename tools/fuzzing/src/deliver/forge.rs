@@ -171,13 +171,13 @@ fn plausible_number(input: &mut CaseReader<'_>, core: &Core) -> u64 {
     let byte = input.byte();
     let base = match byte >> 5 {
         0 => 0,
-        1 => status.term.get(),
-        2 => status.last_index.get(),
-        3 => status.commit.get(),
-        4 => status.snapshot_index.get(),
+        1 => status.raft.term.get(),
+        2 => status.raft.last_index.get(),
+        3 => status.raft.commit.get(),
+        4 => status.disk.snapshot_index.get(),
         // The ids of reads, snapshot transfers and read rounds start here in the first boot.
         5 => 1 << 40,
-        6 => status.first_index.get(),
+        6 => status.raft.first_index.get(),
         _ => return input.number(),
     };
     // The result ranges from `base - 8` to `base + 23`, or from 0 to 31 for the first match arm.
@@ -273,7 +273,9 @@ fn write_configuration(forger: &Forger, input: &mut CaseReader<'_>, body: &mut B
         let chosen = (0..8).filter(|bit| set & 1 << bit != 0);
         let mut ids: Vec<NodeId> = chosen.map(|bit| forger.id(bit + 1)).collect();
         ids.sort_unstable();
-        ids.iter().for_each(|id| body.put_u64_le(id.get()));
+        for id in &ids {
+            body.put_u64_le(id.get());
+        }
     }
     body.put_u8(input.byte() % 2);
 }

@@ -30,7 +30,9 @@ use self::forge::Forger;
 use super::input::CaseReader;
 use super::members::{frame, parts};
 use super::search::{self, ForgedSearch, observe};
-use quorate::internals::{Input as ReplicaInput, MIN_MESSAGE_BYTES, RaftRole};
+use quorate::internals::{
+    DiskInput, Input as CoreInput, MIN_MESSAGE_BYTES, RaftRole, ReplicaInput,
+};
 use quorate::{Config, Revision};
 use quorate_sim::{Builder, ControlledCluster, Faults, HeldEnvelope, Seed};
 
@@ -83,7 +85,7 @@ pub(super) mod step {
 
 /// Runs a case, which consists of a byte with options, followed by steps.
 pub fn deliver(data: &[u8]) {
-    drop(run(data));
+    run(data);
 }
 
 /// Runs a case, and returns its cluster if it has one.
@@ -156,7 +158,7 @@ impl FuzzedCluster {
         let result = input(&self.members);
         self.members.in_flight(|held| {
             let sent = held.get(before..).unwrap_or_default();
-            let bytes: usize = sent.iter().map(|it| it.envelope.len()).sum();
+            let bytes: usize = sent.iter().map(|held| held.envelope.len()).sum();
             let is_small = sent.len() <= BURST_ENVELOPES && bytes <= BURST_BYTES;
             assert!(is_small, "one input caused {} envelopes with {bytes} bytes", sent.len());
             held.drain(..held.len().saturating_sub(MAX_IN_FLIGHT));
@@ -181,7 +183,7 @@ impl FuzzedCluster {
     /// Delivers a stranger's message to the member `to`, and checks that the member is unchanged.
     fn run_without_effect(&mut self, to: usize, deliver: impl FnOnce(&ControlledCluster)) {
         // Run the event loop first, so that pending work does not look like the stranger's effect.
-        self.run_and_check(|members| members.report(to, ReplicaInput::Time));
+        self.run_and_check(|members| members.report(to, CoreInput::Time));
         let before = self.members.inspect(to, observe);
         self.run_and_check(deliver);
         assert_eq!(self.members.inspect(to, observe), before, "a stranger has changed a member");
@@ -227,10 +229,12 @@ impl FuzzedCluster {
                 .members
                 .inspect(other, |core| core.inspector().ticks_until_vote())
                 .unwrap_or_default();
-            (0..ticks).for_each(|_| self.run_and_check(|members| members.tick(other)));
+            for _ in 0..ticks {
+                self.run_and_check(|members| members.tick(other));
+            }
         }
         for _ in 0..ELECTION_TICKS {
-            let role = self.members.inspect(member, |core| core.status().role);
+            let role = self.members.inspect(member, quorate::internals::Core::role);
             if role.is_none_or(|role| role == RaftRole::Leader) {
                 return;
             }
@@ -243,7 +247,9 @@ impl FuzzedCluster {
         let step = input.byte() % step::COUNT;
         match step {
             step::TICK_ALL => {
-                (0..MEMBERS).for_each(|at| self.run_and_check(|members| members.tick(at)));
+                for at in 0..MEMBERS {
+                    self.run_and_check(|members| members.tick(at));
+                }
             }
             step::DELIVER | step::REPEAT | step::LOSE | step::CHANGE => {
                 self.step_in_flight(step, input);
@@ -260,11 +266,13 @@ impl FuzzedCluster {
     fn step_in_flight(&mut self, step: u8, input: &mut CaseReader<'_>) {
         let at = input.below(self.members.in_flight(|held| held.len()));
         if step == step::CHANGE {
-            return self.change(at, input);
+            self.change(at, input);
+            return;
         }
         let sent = self.members.in_flight(|held| match step {
             step::REPEAT => held.get(at).cloned(),
-            _ => (at < held.len()).then(|| held.remove(at)),
+            _ if at < held.len() => Some(held.remove(at)),
+            _ => None,
         });
         if let Some(HeldEnvelope { from, to, envelope }) = sent.filter(|_| step != step::LOSE) {
             self.deliver_envelope(from, to, envelope);
@@ -329,13 +337,13 @@ impl FuzzedCluster {
             }
             step::WRITE | step::READ | step::TRANSFER => self.call(member, step, input),
             step::OVERDUE => {
-                let report = ReplicaInput::DiskOverdue(input.flag());
+                let report = CoreInput::Disk(DiskInput::Overdue(input.flag()));
                 self.run_and_check(|members| members.report(member, report));
             }
             step::UNREACHABLE => {
                 let other = self.members.cluster().id(NAMES[input.below(MEMBERS)]).unwrap();
                 self.run_and_check(|members| {
-                    members.report(member, ReplicaInput::Unreachable(other));
+                    members.report(member, CoreInput::Replica(ReplicaInput::Unreachable(other)));
                 });
             }
             step::WORK => {
@@ -348,7 +356,7 @@ impl FuzzedCluster {
 
     /// Passes a forged probe or answer to a member.
     fn forge_search(&mut self, member: usize, input: &mut CaseReader<'_>) {
-        let forged = self.members.inspect(member, |it| ForgedSearch::new(input, it, None));
+        let forged = self.members.inspect(member, |core| ForgedSearch::new(input, core, None));
         let Some(forged) = forged.flatten() else { return };
         let is_harmless = forged.is_from_stranger && !self.has_autopilot;
         let deliver = |members: &ControlledCluster| members.report(member, forged.into_input());
@@ -373,19 +381,29 @@ impl FuzzedCluster {
                 let transfer = cluster.transfer_leader(NAMES[member], to).unwrap();
                 cluster.spawn(async move { drop(transfer.await) });
             }
-            (step::READ, _) => cluster.spawn(async move { drop(store.get(key).await) }),
-            (_, 5) => cluster.spawn(async move { drop(store.delete(key).await) }),
-            (_, 6) => cluster.spawn(async move { drop(store.delete(key..).await) }),
+            (step::READ, _) => cluster.spawn(async move {
+                let _ = store.get(key).await;
+            }),
+            (_, 5) => cluster.spawn(async move {
+                let _ = store.delete(key).await;
+            }),
+            (_, 6) => cluster.spawn(async move {
+                let _ = store.delete(key..).await;
+            }),
             (_, 7) => {
                 let revision = Revision::new(input.number());
-                cluster.spawn(async move { drop(store.compact(revision).await) });
+                cluster.spawn(async move {
+                    let _ = store.compact(revision).await;
+                });
             }
             _ => {
                 let value = vec![what; usize::from(input.byte()) * 160];
-                cluster.spawn(async move { drop(store.put(key, value).await) });
+                cluster.spawn(async move {
+                    let _ = store.put(key, value).await;
+                });
             }
         }
-        self.run_and_check(|members| members.report(member, ReplicaInput::Time));
+        self.run_and_check(|members| members.report(member, CoreInput::Time));
     }
 }
 
@@ -432,7 +450,7 @@ mod tests {
             // The stranger sends the leader a request to join, with id 9 and incarnation 9.
             let case = [ELECT_FIRST | options, step::SETTLE, step::SEARCH, 0, 0, 0, 0, 0, 9, 9];
             let network = run(&case).unwrap();
-            let count = network.members.inspect(0, |it| it.machine().members().iter().len());
+            let count = network.members.inspect(0, |core| core.machine().members().iter().len());
             assert_eq!(count, Some(members));
         }
     }

@@ -63,8 +63,8 @@ async fn use_keys(store: Store, kind: u8, key: Bytes) -> Result<()> {
             store.attributes().put(&key, "value").await?;
             black_box(store.attributes().list("").await?);
             // These may fail in a scope.
-            drop(store.hash().await);
-            drop(store.compact(store.header()?.revision).await);
+            let _ = store.hash().await;
+            let _ = store.compact(store.header()?.revision).await;
         }
     }
     Ok(())
@@ -83,7 +83,7 @@ async fn use_watchers(store: Store, kind: u8, key: Bytes) -> Result<()> {
                     batch
                         .revisions()
                         .flatten()
-                        .flat_map(|it| it.prev().into_iter().chain([it.kv()])),
+                        .flat_map(|event| event.prev().into_iter().chain([event.kv()])),
                 );
                 black_box(watcher.next_revision());
             }
@@ -113,7 +113,8 @@ async fn use_leases(store: Store, kind: u8, key: Bytes) -> Result<()> {
         store.put(&key, "leased").lease(lease).await?;
         store.keep_alive(lease).await?;
         black_box((store.time_to_live(lease).keys().await?, store.leases().await?));
-        return store.revoke(lease).await.map(drop);
+        store.revoke(lease).await?;
+        return Ok(());
     }
     let session = store.session(TTL).await?;
     black_box((session.valid_until(), session.remaining()));

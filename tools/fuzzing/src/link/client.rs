@@ -57,7 +57,8 @@ fn run(data: &[u8]) -> (usize, usize) {
         delivered: Vec::new(),
         revision: Revision::default(),
         rounds_left: MAX_ROUNDS,
-        results: (0, 0),
+        succeeded_calls: 0,
+        failed_calls: 0,
     };
     for _ in 0..MAX_STEPS {
         if input.is_empty() {
@@ -66,7 +67,7 @@ fn run(data: &[u8]) -> (usize, usize) {
         case.step(&mut input);
     }
     case.settle();
-    (case.results.0, case.results.1 + case.calls.len())
+    (case.succeeded_calls, case.failed_calls + case.calls.len())
 }
 
 /// A client, its member, and the frames between them.
@@ -74,8 +75,7 @@ struct DeceivedClient {
     /// The pending calls. They are dropped first.
     calls: Vec<FuzzedCall>,
     store: Store,
-    /// The client's end of the link, and the member's.
-    links: Option<(Link, Link)>,
+    links: Option<LinkEnds>,
     /// Divide the outputs of both ends into frames.
     streams: [LinkStream; 2],
     client: Arc<Client>,
@@ -88,8 +88,14 @@ struct DeceivedClient {
     /// The revision in the last header of the client.
     revision: Revision,
     rounds_left: usize,
-    /// The number of calls that have succeeded, and of those that have failed.
-    results: (usize, usize),
+    succeeded_calls: usize,
+    failed_calls: usize,
+}
+
+/// The two ends of the link between the client and its member.
+struct LinkEnds {
+    of_client: Link,
+    of_member: Link,
 }
 
 impl DeceivedClient {
@@ -108,8 +114,14 @@ impl DeceivedClient {
                 self.member.tick();
             }
             5 => self.links = None,
-            6 => self.links.iter_mut().for_each(|(link, _)| link.receive(input.bytes())),
-            7 => drop(self.in_flight.pop_front()),
+            6 => {
+                if let Some(links) = &mut self.links {
+                    links.of_client.receive(input.bytes());
+                }
+            }
+            7 => {
+                self.in_flight.pop_front();
+            }
             kind => {
                 // Only the lengths of the frames remain valid, so that the client decodes them.
                 let frame = self.in_flight.pop_front().unwrap_or_default();
@@ -141,7 +153,9 @@ impl DeceivedClient {
 
     fn deliver(&mut self, frame: Bytes) {
         let framed = check_and_frame(&frame);
-        self.links.iter_mut().for_each(|(link, _)| link.receive(&framed));
+        if let Some(links) = &mut self.links {
+            links.of_client.receive(&framed);
+        }
         self.delivered.push(frame);
     }
 
@@ -151,12 +165,19 @@ impl DeceivedClient {
         self.rounds_left = rounds_left;
         self.calls.retain_mut(|call| {
             let Poll::Ready(result) = call.as_mut().poll(&mut noop_context()) else { return true };
-            *if result.is_ok() { &mut self.results.0 } else { &mut self.results.1 } += 1;
+            if result.is_ok() {
+                self.succeeded_calls += 1;
+            } else {
+                self.failed_calls += 1;
+            }
             false
         });
-        self.deferred.try_iter().take(MAX_CALLS).for_each(|task| task());
+        for task in self.deferred.try_iter().take(MAX_CALLS) {
+            task();
+        }
         if let Some(link) = self.client.tick().link {
-            self.links = Some((link, self.member.server.accept("client", Access::all())));
+            let of_member = self.member.server.accept("client", Access::all());
+            self.links = Some(LinkEnds { of_client: link, of_member });
             self.in_flight.clear();
             self.streams = Default::default();
         }
@@ -171,7 +192,7 @@ impl DeceivedClient {
     }
 
     fn carry(&mut self) {
-        let Some((of_client, of_member)) = &mut self.links else { return };
+        let Some(LinkEnds { of_client, of_member }) = &mut self.links else { return };
         if let Poll::Ready(Some(output)) = poll_link(of_client) {
             for frame in self.streams[0].receive_frames(&output) {
                 ClientFrame::decode(frame).unwrap();
@@ -195,7 +216,8 @@ impl DeceivedClient {
 /// Changes a field of a frame. A response can be replaced with that of an earlier frame.
 fn change(frame: Bytes, earlier: Option<Bytes>, input: &mut CaseReader<'_>) -> Bytes {
     let Ok(mut changed) = MemberFrame::decode(frame.clone()) else { return frame };
-    let earlier = earlier.and_then(|it| MemberFrame::decode(it).ok()).map(|it| it.message);
+    let earlier =
+        earlier.and_then(|bytes| MemberFrame::decode(bytes).ok()).map(|frame| frame.message);
     let field = input.byte() % 4;
     let number = input.number();
     match (field, &mut changed.message) {
@@ -280,7 +302,8 @@ impl Scheduler for ManualHost {
     }
 
     fn defer(&self, task: Box<dyn FnOnce() + Send>) {
-        drop(self.deferred.send(task));
+        // Sending fails only after the case has ended.
+        let _ = self.deferred.send(task);
     }
 }
 

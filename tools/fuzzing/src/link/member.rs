@@ -50,7 +50,7 @@ const DAMAGED: u8 = 0x20;
 
 /// Runs a case, which consists of a byte that selects the access, followed by steps.
 pub fn member_link(data: &[u8]) {
-    drop(run(data));
+    run(data);
 }
 
 fn run(data: &[u8]) -> ForgedClient {
@@ -114,7 +114,11 @@ impl ForgedClient {
                 self.link = accept(&self.member, self.is_restricted);
                 self.stream = LinkStream::default();
             }
-            1 => (0..=input.below(8)).for_each(|_| self.member.tick()),
+            1 => {
+                for _ in 0..=input.below(8) {
+                    self.member.tick();
+                }
+            }
             2 => self.send(input.bytes()),
             3 => self.send(&check_and_frame(&Bytes::copy_from_slice(input.bytes()))),
             4 => self.flood(),
@@ -162,7 +166,9 @@ impl ForgedClient {
         for _ in 0..MAX_ROUNDS {
             match poll_link(&mut self.link) {
                 Poll::Ready(Some(output)) => {
-                    self.stream.receive_frames(&output).iter().for_each(|it| self.check(it));
+                    for frame in &self.stream.receive_frames(&output) {
+                        self.check(frame);
+                    }
                     self.send(&ACKNOWLEDGE_ALL);
                 }
                 Poll::Ready(None) => return,
@@ -235,7 +241,11 @@ impl ForgedClient {
             11 | 12 => {
                 let id = input.number();
                 let timeout = timeout(input);
-                ClientFrame::Lookup { id, timeout, lookup: lookup(input).map(|it| it.encode()) }
+                ClientFrame::Lookup {
+                    id,
+                    timeout,
+                    lookup: lookup(input).map(|lookup| lookup.encode()),
+                }
             }
             _ => ClientFrame::Write(self.write(input)),
         }

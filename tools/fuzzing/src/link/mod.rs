@@ -47,7 +47,9 @@ impl ServingMember {
         cluster.allow_byzantine();
         let store = cluster.cluster().store("a").unwrap();
         let member = Self { server: client_server(&store.to_backend()), store, cluster };
-        (0..3).for_each(|_| member.tick());
+        for _ in 0..3 {
+            member.tick();
+        }
         assert!(member.cluster.cluster().leader().is_some());
         member
     }
@@ -93,8 +95,8 @@ fn poll_link(link: &mut Link) -> Poll<Option<Bytes>> {
 /// Runs both decoders on a frame, and returns the frame after its length.
 fn check_and_frame(frame: &Bytes) -> Vec<u8> {
     let again = [
-        ClientFrame::decode(frame.clone()).map(|it| it.encode()),
-        MemberFrame::decode(frame.clone()).map(|it| it.encode()),
+        ClientFrame::decode(frame.clone()).map(|decoded| decoded.encode()),
+        MemberFrame::decode(frame.clone()).map(|decoded| decoded.encode()),
     ];
     for again in again {
         match again {

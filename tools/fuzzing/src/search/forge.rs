@@ -5,8 +5,8 @@
 use super::super::input::CaseReader;
 use super::super::members::CLUSTER;
 use quorate::internals::{
-    Answer, BootId, ClusterView, Contact, Core, Input, JoinRequest, MemberInput, NodeReport, Probe,
-    SearchInput, SearchMessage, ViewMember,
+    Answer, BootId, ClusterView, Contact, Core, Input, JoinRequest, MemberIdentity, MemberInput,
+    NodeReport, Probe, SearchInput, SearchMessage, ViewMember,
 };
 use quorate::{ClusterId, FormatRange, Incarnation, Index, NodeId};
 
@@ -42,7 +42,7 @@ impl ForgedSearch {
         let message = if shape & 1 == 0 {
             let id = NodeId::new(input.number());
             let incarnation = match input.number() {
-                0 => sender.member.map(|(_, (incarnation, _))| incarnation).unwrap_or_default(),
+                0 => sender.member.map(|member| member.incarnation).unwrap_or_default(),
                 number => Incarnation::new(number),
             };
             let join = (shape & 2 == 0).then_some(JoinRequest {
@@ -85,7 +85,8 @@ impl ForgedSearch {
     /// Wraps a message, and removes the receiver's secrets from it if the sender is a stranger.
     pub(super) fn of(from: Contact, mut message: SearchMessage, core: &Core) -> Self {
         let known = core.inspector().known_view();
-        let is_sender = |it: &ViewMember| it.name == from.name && it.address == from.address;
+        let is_sender =
+            |member: &ViewMember| member.name == from.name && member.address == from.address;
         let applied = core.machine().members().view();
         let is_from_stranger = !known.members.iter().chain(&applied.members).any(is_sender);
         if let SearchMessage::Answer(Answer { view: Some(view), .. }) = &mut message {
@@ -103,7 +104,8 @@ impl ForgedSearch {
 fn report(input: &mut CaseReader<'_>, core: &Core) -> NodeReport {
     let flags = input.byte();
     let choice = input.byte();
-    let own = Some(core.address().cluster).filter(|it| it.get() != 0).unwrap_or(CLUSTER).get();
+    let own =
+        Some(core.address().cluster).filter(|cluster| cluster.get() != 0).unwrap_or(CLUSTER).get();
     let cluster = [own, own.wrapping_sub(1), own.wrapping_add(1), 0][usize::from(choice % 4)];
     let known = core.inspector().known_view().members.get(usize::from(choice >> 2 & 3));
     let boot = BootId { count: u32::from(choice >> 4 & 3), random: u32::from(choice >> 6) };
@@ -115,9 +117,11 @@ fn report(input: &mut CaseReader<'_>, core: &Core) -> NodeReport {
         cluster: ClusterId::new(cluster),
         is_open: flags & 0x20 == 0,
         leader: (flags & 0x40 == 0).then(|| TEXTS[usize::from(flags % 4)].to_owned()),
-        member: known
-            .filter(|_| flags & 0x80 == 0)
-            .map(|it| (it.id, (it.incarnation.unwrap_or_default(), boot))),
+        member: known.filter(|_| flags & 0x80 == 0).map(|member| MemberIdentity {
+            node: member.id,
+            incarnation: member.incarnation.unwrap_or_default(),
+            boot,
+        }),
     }
 }
 

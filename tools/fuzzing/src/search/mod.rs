@@ -25,7 +25,7 @@ use super::disk;
 use super::input::CaseReader;
 use super::members::{CLUSTER, VOTERS, genesis, incarnation};
 use quorate::internals::{
-    Answer, ClusterView, Contact, Core, ErrorKind, Genesis, Input, Instant, MAX_CHANGES,
+    Answer, ClusterView, Contact, Core, DiskInput, ErrorKind, Genesis, Input, Instant, MAX_CHANGES,
     MemberIdentity, MemberInput, MemberPlan, OldFiles, OpenedMember, Output, Probe, SearchInput,
     SearchMessage, SecretSeed, checksum, create, open,
 };
@@ -99,7 +99,9 @@ pub(super) fn check_bytes(data: &[u8]) {
     let body = data.get(SEARCH_HEADER_BYTES..).unwrap_or_default();
     let with_valid_header = [&[1], &checksum(1, body).to_le_bytes()[..], body].concat();
     let Some(message) = decode(with_valid_header.into()) else { return };
-    for (stage, autopilot) in FIRST_STAGES.into_iter().flat_map(|it| [(it, true), (it, false)]) {
+    for (stage, autopilot) in
+        FIRST_STAGES.into_iter().flat_map(|stage| [(stage, true), (stage, false)])
+    {
         let mut node = LoneNode::open(stage, autopilot);
         // Deliver the message several times. The first answer makes the node ask to join, and the
         // second answer accepts that request.
@@ -112,7 +114,7 @@ pub(super) fn check_bytes(data: &[u8]) {
                     forge::accept(
                         view,
                         join,
-                        view.members.first().map_or(0, |it| it.id.get()),
+                        view.members.first().map_or(0, |member| member.id.get()),
                         true,
                     );
                 }
@@ -125,10 +127,10 @@ pub(super) fn check_bytes(data: &[u8]) {
 }
 
 /// Returns the parts of a member that a stranger must not change.
-pub(super) fn observe(core: &Core) -> (MemberState, Term, Index, usize, ClusterView) {
+pub(super) fn observe(core: &Core) -> (MemberState, Term, Index, u64, ClusterView) {
     let status = core.status();
     let view = core.inspector().known_view().clone();
-    (status.state, status.term, status.last_index, status.pending_writes, view)
+    (status.state, status.raft.term, status.raft.last_index, status.traffic.pending_writes, view)
 }
 
 /// The node "a" with the seeds "b" and "c". It receives only what the case forges.
@@ -162,7 +164,9 @@ impl LoneNode {
             create(&config, &plan).unwrap();
         }
         if first_stage == FirstStage::Damaged {
-            disk::segments(&disk).iter().for_each(|path| disk.delete(path));
+            for path in &disk::segments(&disk) {
+                disk.delete(path);
+            }
         }
         let mut node = Self {
             member: open(&config, now, MAX_CHANGES, SecretSeed(1)).unwrap(),
@@ -197,7 +201,9 @@ impl LoneNode {
             }
             _ => {
                 let forged = ForgedSearch::new(input, self.core(), self.asked.as_ref());
-                forged.into_iter().for_each(|forged| self.deliver(forged));
+                if let Some(forged) = forged {
+                    self.deliver(forged);
+                }
             }
         }
     }
@@ -215,7 +221,7 @@ impl LoneNode {
         self.handle(forged.into_input());
         if is_harmless {
             assert_eq!(observe(self.core()), before, "a stranger has changed a member");
-            let reveals = |it: &Answer| it.view.is_some() || it.sender.member.is_some();
+            let reveals = |answer: &Answer| answer.view.is_some() || answer.sender.member.is_some();
             assert!(!self.answered.as_ref().is_some_and(reveals), "{:?}", self.answered);
         }
     }
@@ -233,7 +239,9 @@ impl LoneNode {
             while let Some(output) = self.member.driver.core.poll().unwrap() {
                 inputs.extend(self.execute(output));
             }
-            while let Some(job) = (!self.holds_jobs).then(|| self.jobs.pop_front()).flatten() {
+            while !self.holds_jobs
+                && let Some(job) = self.jobs.pop_front()
+            {
                 inputs.extend(self.member.worker.run_job(job, || false).unwrap());
             }
         }
@@ -244,7 +252,7 @@ impl LoneNode {
             Output::Persist(write) => {
                 let ticket = write.ticket;
                 self.member.log.write(&[write]).unwrap();
-                return Some(Input::Persisted(ticket));
+                return Some(Input::Disk(DiskInput::Persisted(ticket)));
             }
             Output::SendTo { message, .. } => {
                 let own = Contact { name: "a".to_owned(), address: "a".to_owned() };

@@ -151,12 +151,17 @@ impl ModelledStores {
                 assert_eq!(actual.as_ref(), expected, "{step:?}");
             }
             ModelStep::Repeat(back) => self.repeat(*back),
-            ModelStep::Boot => (self.boot, self.sequence) = (self.boot + 1, 1),
+            ModelStep::Boot => {
+                self.boot += 1;
+                self.sequence = 1;
+            }
             ModelStep::CollectGarbage(work) => {
                 self.machines[FIRST].collect_garbage(gc_limits(work + 1));
             }
             ModelStep::Pin(at) => self.pin(*at, expected),
-            ModelStep::Unpin(place) => drop(self.pins.remove(*place)),
+            ModelStep::Unpin(place) => {
+                self.pins.remove(*place);
+            }
             ModelStep::Restore(from) => self.restore(*from),
             // `check` compares the effects of grants and revocations, so their responses are not
             // needed.
@@ -187,7 +192,7 @@ impl ModelledStores {
                 loop {
                     // Use a small budget, so that even the few keys of a case take several steps.
                     if let Some(result) = read.step(txn, &self.reader, 3).transpose() {
-                        break result.map(|it| CallResponse::of_txn(&it, it.revision));
+                        break result.map(|txn| CallResponse::of_txn(&txn, txn.revision));
                     }
                 }
             }

@@ -19,8 +19,10 @@ const RECORDS_AT: u64 = 4096;
 
 /// The state that the generator needs to make the next record a valid continuation of the log.
 struct CraftedLog {
-    /// The index and the term of the last entry.
-    last: (u64, u64),
+    /// The index of the last entry.
+    last_index: u64,
+    /// The term of the last entry.
+    last_term: u64,
     /// The checksum of the last record of the previous segment, before its seal.
     previous_checksum: u32,
     /// Whether all sectors contain the correct synced end.
@@ -31,7 +33,12 @@ struct CraftedLog {
 ///
 /// Returns whether all sectors contain the correct synced end.
 pub(super) fn files(input: &mut CaseReader<'_>, mut put: impl FnMut(u64, Vec<u8>)) -> bool {
-    let mut log = CraftedLog { last: (1, 1), previous_checksum: 0, has_valid_synced_ends: true };
+    let mut log = CraftedLog {
+        last_index: 1,
+        last_term: 1,
+        previous_checksum: 0,
+        has_valid_synced_ends: true,
+    };
     for sequence in 1..=MAX_SEGMENTS {
         put(sequence, segment(input, sequence, &mut log));
         if input.is_empty() {
@@ -43,11 +50,13 @@ pub(super) fn files(input: &mut CaseReader<'_>, mut put: impl FnMut(u64, Vec<u8>
 
 fn segment(input: &mut CaseReader<'_>, sequence: u64, log: &mut CraftedLog) -> Vec<u8> {
     let anomalies = input.byte();
-    let mut before = log.last;
+    let mut base_index = log.last_index;
+    let mut base_term = log.last_term;
     if anomalies & 1 != 0 {
-        before = (input.number(), input.number());
+        base_index = input.number();
+        base_term = input.number();
     }
-    let header = header(sequence, before.0, before.1, log.previous_checksum);
+    let header = header(sequence, base_index, base_term, log.previous_checksum);
     let seed = u32::from_le_bytes(*header[72..].first_chunk().unwrap());
     let mut records = BytesMut::new();
     let mut chain = seed;
@@ -81,9 +90,9 @@ fn segment(input: &mut CaseReader<'_>, sequence: u64, log: &mut CraftedLog) -> V
     let mut file = Vec::new();
     put_sector(&mut file, &header, 0, 0);
     file.resize(4096, 0);
-    records
-        .chunks(SECTOR_CONTENT_BYTES)
-        .for_each(|content| put_sector(&mut file, content, synced_end, seed));
+    for content in records.chunks(SECTOR_CONTENT_BYTES) {
+        put_sector(&mut file, content, synced_end, seed);
+    }
     put_sector(&mut file, &[], synced_end, seed);
     // Add a sector of zeros, as if a batch had never reached the disk.
     file.resize(file.len() + 512, 0);
@@ -112,8 +121,8 @@ fn any_record(
 ) -> (CraftedHeader, Bytes) {
     let how = input.byte();
     let (index, term) = match how & 3 {
-        0 => (log.last.0.saturating_add(1), log.last.1),
-        1 => (log.last.0.saturating_sub(u64::from(how >> 4)), log.last.1.saturating_add(1)),
+        0 => (log.last_index.saturating_add(1), log.last_term),
+        1 => (log.last_index.saturating_sub(u64::from(how >> 4)), log.last_term.saturating_add(1)),
         _ => (input.number(), input.number()),
     };
     let payload = match kind {
@@ -125,7 +134,8 @@ fn any_record(
     };
     let payload = if how & 0x80 == 0 { payload } else { Bytes::copy_from_slice(input.bytes()) };
     if matches!(kind, 1 | 2 | LOG_START) {
-        log.last = (index, term);
+        log.last_index = index;
+        log.last_term = term;
     }
     (CraftedHeader { kind, index, term }, payload)
 }

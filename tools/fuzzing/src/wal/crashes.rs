@@ -162,7 +162,9 @@ fn an_interrupted_creation_never_loses_the_initial_snapshot() {
             let (_, read) = open(&disk).unwrap().snapshots.open(index).unwrap();
             assert!(read.map(Result::unwrap).eq(sections(index)));
             let snapshots = disk::list(&disk, "data/snap");
-            snapshots.iter().for_each(|path| disk.delete(path));
+            for path in &snapshots {
+                disk.delete(path);
+            }
             assert!(open(&disk).err().unwrap().is_corrupt(), "opened without its snapshot");
         }
     }

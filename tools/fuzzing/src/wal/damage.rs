@@ -41,7 +41,9 @@ impl<'a> LogDamage<'a> {
             // Overwrite some sectors with zeros.
             1 => {
                 let count = 1 + input.below(4);
-                bytes.iter_mut().skip(sector).take(count * SECTOR).for_each(|byte| *byte = 0);
+                for byte in bytes.iter_mut().skip(sector).take(count * SECTOR) {
+                    *byte = 0;
+                }
             }
             // Revert a sector to its earlier contents.
             2 => {

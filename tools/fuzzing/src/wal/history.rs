@@ -39,16 +39,20 @@ pub(super) const RECORDS: usize = 4096;
 /// The content of a log at one moment.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct LogState {
-    /// The position before the first entry.
-    start: (Index, Term),
-    /// All entries after `start`, including released ones.
+    /// The index before the first entry.
+    start_index: Index,
+    /// The term at `start_index`.
+    start_term: Term,
+    /// All entries after `start_index`, including released ones.
     entries: Vec<Entry>,
     hard_state: HardState,
 }
 
 impl LogState {
     pub(super) fn last(&self) -> (Index, Term) {
-        self.entries.last().map_or(self.start, |entry| (entry.index, entry.term))
+        self.entries
+            .last()
+            .map_or((self.start_index, self.start_term), |entry| (entry.index, entry.term))
     }
 
     /// Returns the hard state that recovery finds.
@@ -65,8 +69,8 @@ impl LogState {
     }
 
     fn term(&self, index: Index) -> Option<Term> {
-        if index == self.start.0 {
-            return Some(self.start.1);
+        if index == self.start_index {
+            return Some(self.start_term);
         }
         Some(self.entries.iter().find(|entry| entry.index == index)?.term)
     }
@@ -110,12 +114,16 @@ impl LogHistory {
     /// is even, and one if it is odd.
     pub(super) fn new(seed: u64) -> Self {
         let metadata = genesis().metadata;
-        let start = (metadata.index, metadata.term);
         Self {
             disk: MemoryDisk::new(),
             max_snapshots: if seed.is_multiple_of(2) { 2 } else { 1 },
             node: None,
-            states: vec![LogState { start, entries: Vec::new(), hard_state: hard_state() }],
+            states: vec![LogState {
+                start_index: metadata.index,
+                start_term: metadata.term,
+                entries: Vec::new(),
+                hard_state: hard_state(),
+            }],
             durable: 0,
             commit: metadata.index,
             snapshot: metadata.index,
@@ -232,7 +240,8 @@ impl LogHistory {
             operation::INSTALL => self.install(input),
             operation::PREPARE => {
                 let bytes = u64::from(input.byte()) * 100;
-                self.node().wal.prepare(bytes).map(drop)
+                self.node().wal.prepare(bytes)?;
+                Ok(())
             }
             _ => Ok(()),
         }
@@ -325,7 +334,8 @@ impl LogHistory {
         incoming.finish()?;
         node.snapshots.adopt(&mut incoming)?;
         let mut state = self.newest();
-        state.start = (index, term);
+        state.start_index = index;
+        state.start_term = term;
         state.entries = Vec::new();
         self.states.push(state.clone());
         state.hard_state = HardState { term, commit: index, ..HardState::default() };
@@ -343,7 +353,8 @@ impl LogHistory {
 
     /// Maps each segment's current end offset to the newest state, unless it is already mapped.
     fn record_ends(&mut self) {
-        let (Some(ends), state_index) = (&mut self.ends, self.states.len() - 1) else { return };
+        let Some(ends) = &mut self.ends else { return };
+        let state_index = self.states.len() - 1;
         for path in disk::segments(&self.disk) {
             let Some(sequence) = sequence(&path) else { continue };
             let end = end_of(&disk::read(&self.disk, &path));

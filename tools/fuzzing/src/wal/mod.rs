@@ -65,7 +65,7 @@ fn open(disk: &MemoryDisk) -> Result<OpenedStorage> {
 /// Opens a log with generated segments, in the directory of a log that was closed.
 fn check_crafted_log(input: &mut CaseReader<'_>) {
     let disk = MemoryDisk::new();
-    open(&disk).map(drop).unwrap();
+    open(&disk).unwrap();
     let has_valid_synced_ends = crafted::files(input, |sequence, file| {
         disk.put(&wal_dir().join(format!("{sequence:016x}.wal")), &file);
     });

@@ -29,15 +29,27 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 struct EtcdClient {
     addresses: Arc<[String]>,
     tls: TlsOptions,
-    /// The number of failovers so far, and the current connection.
-    current: Arc<RwLock<(usize, Client)>>,
+    current: Arc<RwLock<Connection>>,
+}
+
+/// The connection to one member.
+#[derive(Clone)]
+struct Connection {
+    /// The number of failovers before this connection.
+    number: usize,
+    client: Client,
 }
 
 struct EtcdWatcher {
     key: String,
     next_revision: i64,
-    /// The stream, and the number of its connection.
-    stream: Option<(usize, WatchStream)>,
+    stream: Option<OpenStream>,
+}
+
+struct OpenStream {
+    /// The number of the connection that carries the stream.
+    number: usize,
+    stream: WatchStream,
 }
 
 impl EtcdClient {
@@ -51,21 +63,21 @@ impl EtcdClient {
     /// Only the first member fails in this benchmark.
     async fn fail_over(&self, failed: usize) -> ClientResult<()> {
         let mut current = self.current.write().await;
-        if failed == 0 && current.0 == 0 && self.addresses.len() > 1 {
+        if failed == 0 && current.number == 0 && self.addresses.len() > 1 {
             let address = &self.addresses[fastrand::usize(1..self.addresses.len())];
-            *current = (1, Self::open(address, &self.tls).await?);
+            *current = Connection { number: 1, client: Self::open(address, &self.tls).await? };
         }
         Ok(())
     }
 
-    async fn connection(&self) -> (usize, Client) {
+    async fn connection(&self) -> Connection {
         self.current.read().await.clone()
     }
 
     /// Renews a lease after each third of its TTL, until it has expired.
     async fn renew(self, lease: i64, ttl: Duration) -> ClientResult<()> {
         loop {
-            let (number, mut client) = self.connection().await;
+            let Connection { number, mut client } = self.connection().await;
             let renewals = async {
                 let (mut keeper, mut responses) = client.lease_keep_alive(lease).await?;
                 loop {
@@ -100,60 +112,64 @@ impl LoadClient for EtcdClient {
         let mut client = Self::open(&addresses[0], &tls).await?;
         // The crate connects with the first request.
         client.status().await?;
-        Ok(Self { addresses: addresses.into(), tls, current: Arc::new(RwLock::new((0, client))) })
+        let current = Arc::new(RwLock::new(Connection { number: 0, client }));
+        Ok(Self { addresses: addresses.into(), tls, current })
     }
 
     async fn put(&self, key: String, value: Vec<u8>) -> ClientResult<()> {
-        let (number, mut kv) = {
-            let current = self.current.read().await;
-            (current.0, current.1.kv_client())
-        };
+        let current = self.current.read().await;
+        let number = current.number;
+        let mut kv = current.client.kv_client();
+        drop(current);
+
         let put = kv.put(key, value, None);
         let result = if number == 0 { put.await } else { timeout(FAILOVER_TIMEOUT, put).await? };
         if result.is_err() {
             self.fail_over(number).await?;
         }
-        Ok(result.map(drop)?)
+        result?;
+        Ok(())
     }
 
     async fn get(&self, key: String) -> ClientResult<Option<usize>> {
-        let mut kv = self.current.read().await.1.kv_client();
+        let mut kv = self.current.read().await.client.kv_client();
         Ok(kv.get(key, None).await?.kvs().first().map(|kv| kv.value().len()))
     }
 
     async fn session(&self, ttl: Duration) -> ClientResult<i64> {
-        let mut client = self.connection().await.1;
+        let mut client = self.connection().await.client;
         let lease = client.lease_grant(ttl.as_secs().try_into()?, None).await?.id();
         tokio::spawn(self.clone().renew(lease, ttl));
         Ok(lease)
     }
 
     async fn is_alive(&self, lease: &i64) -> ClientResult<bool> {
-        Ok(self.connection().await.1.lease_time_to_live(*lease, None).await?.ttl() >= 0)
+        Ok(self.connection().await.client.lease_time_to_live(*lease, None).await?.ttl() >= 0)
     }
 
     async fn with_lock(&self, lease: &i64, hold: impl FnOnce(u64) + Send) -> ClientResult<()> {
-        let mut locks = self.current.read().await.1.lock_client();
+        let mut locks = self.current.read().await.client.lock_client();
         let held = locks.lock("mutex/one", Some(LockOptions::new().with_lease(*lease))).await?;
         hold(held.header().ok_or("no header")?.revision().try_into()?);
-        Ok(locks.unlock(held.key()).await.map(drop)?)
+        locks.unlock(held.key()).await?;
+        Ok(())
     }
 
     async fn watch(&self, key: String) -> ClientResult<EtcdWatcher> {
-        let (number, mut client) = self.connection().await;
+        let Connection { number, mut client } = self.connection().await;
         let mut stream = client.watch(key.clone(), None).await?;
         let created = stream.message().await?.ok_or("the stream has ended")?;
         let next_revision = created.header().ok_or("no header")?.revision() + 1;
-        Ok(EtcdWatcher { key, next_revision, stream: Some((number, stream)) })
+        Ok(EtcdWatcher { key, next_revision, stream: Some(OpenStream { number, stream }) })
     }
 
     async fn next_event(&self, watcher: &mut EtcdWatcher) -> ClientResult<()> {
         loop {
-            let Some((number, stream)) = &mut watcher.stream else {
-                let (number, mut client) = self.connection().await;
+            let Some(OpenStream { number, stream }) = &mut watcher.stream else {
+                let Connection { number, mut client } = self.connection().await;
                 let options = WatchOptions::new().with_start_revision(watcher.next_revision);
                 match client.watch(watcher.key.clone(), Some(options)).await {
-                    Ok(stream) => watcher.stream = Some((number, stream)),
+                    Ok(stream) => watcher.stream = Some(OpenStream { number, stream }),
                     Err(_) => sleep(RETRY_PAUSE).await,
                 }
                 continue;

@@ -32,20 +32,25 @@ impl<'a> ClientBench<'a> {
         let of_quorate: [(&str, Takeover<'a>); 5] = [
             ("failover-put-member", Self::put_on_member),
             ("failover-put-client", Self::put_on_client),
-            ("failover-election-follower", |it, cluster, leader| it.elect(cluster, leader + 1)),
+            ("failover-election-follower", |bench, cluster, leader| {
+                bench.elect(cluster, leader + 1)
+            }),
             ("failover-election-leader", Self::elect),
-            ("failover-worker", |it, cluster, _| it.replace_client(cluster, None)),
+            ("failover-worker", |bench, cluster, _| bench.replace_client(cluster, None)),
         ];
         // The candidates of etcd are clients.
         let of_etcd: [(&str, Takeover<'a>); 3] = [
             ("failover-put-client", Self::put_on_client),
-            ("failover-election-follower", |it, cluster, _| it.replace_client(cluster, None)),
-            ("failover-election-leader", |it, cluster, at| it.replace_client(cluster, Some(at))),
+            ("failover-election-follower", |bench, cluster, _| bench.replace_client(cluster, None)),
+            ("failover-election-leader", |bench, cluster, at| {
+                bench.replace_client(cluster, Some(at))
+            }),
         ];
         for (name, take_over) in if self.etcd.is_some() { &of_etcd[..] } else { &of_quorate } {
             let mut times = Vec::new();
             for _ in 0..self.options.failovers {
-                let mut cluster = ServerCluster::start(self.options, self.etcd.map(|it| it.0))?;
+                let mut cluster =
+                    ServerCluster::start(self.options, self.etcd.map(|etcd| etcd.server))?;
                 let leader = cluster.leader()?;
                 times.push(take_over(self, &mut cluster, leader)?);
             }
@@ -70,9 +75,9 @@ impl<'a> ClientBench<'a> {
         let mut client = self.start_clients(cluster, "failover-put", (1, 1))?;
         client.receive()?;
         cluster.client_addresses.rotate_right(leader);
-        (0..self.options.members)
-            .filter(|at| *at != leader)
-            .try_for_each(|at| cluster.serve(at))?;
+        for at in (0..self.options.members).filter(|at| *at != leader) {
+            cluster.serve(at)?;
+        }
         pause_at_random();
         let failed_at = self.fail(cluster.member(leader)?)?;
         time_since(failed_at, &client.request(&json!("failed"))?)
@@ -89,14 +94,18 @@ impl<'a> ClientBench<'a> {
 
     /// Fails a client that holds a role while another one waits, and with it the member `also`.
     fn replace_client(&self, cluster: &mut ServerCluster, also: Option<usize>) -> BoxResult<f64> {
-        (0..self.options.members).try_for_each(|at| cluster.serve(at))?;
+        for at in 0..self.options.members {
+            cluster.serve(at)?;
+        }
         let workload = if self.etcd.is_some() { "failover-lock" } else { HOLDER_WORKLOAD };
         let mut holder = self.start_clients(cluster, workload, (1, 1))?;
         holder.receive()?;
         let mut next = self.start_clients(cluster, workload, (1, 1))?;
         pause_at_random();
         let failed_at = self.fail(&mut holder)?;
-        also.map(|at| self.fail(cluster.member(at)?)).transpose()?;
+        if let Some(at) = also {
+            self.fail(cluster.member(at)?)?;
+        }
         time_since(failed_at, &next.receive()?)
     }
 
@@ -136,7 +145,12 @@ pub(crate) fn run_holder() -> ClientResult<()> {
         let store: Store = connect_to_all(&task).await?;
         let queue = store.queue("jobs");
         let gained = AtomicUsize::new(0);
-        let count = || (gained.fetch_add(1, Ordering::Relaxed) == SHARDS).then(print_time);
+        let count = || {
+            let gained_before = gained.fetch_add(1, Ordering::Relaxed);
+            if gained_before == SHARDS {
+                print_time();
+            }
+        };
         queue.enqueue("x").id("only").await?;
         let jobs = queue.work(async |_job| {
             count();

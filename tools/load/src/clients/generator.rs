@@ -105,7 +105,8 @@ pub(crate) fn run_task(run: impl AsyncFnOnce(Value) -> ClientResult<Value>) -> C
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(2).enable_all().build()?.block_on(async {
         println!("{}", run(input).await?);
-        read_line().map(drop)
+        read_line()?;
+        Ok(())
     })
 }
 
@@ -194,7 +195,8 @@ impl<C: LoadClient> ClientTask<C> {
         let client = connect_to_all::<C>(&self.input).await?;
         let hold = |_| {
             print_time();
-            drop(read_line());
+            // Hold the lock until the next line or the end of the input.
+            let _ = read_line();
         };
         let mut session = client.session(SHORTEST_ETCD_TTL).await?;
         while client.with_lock(&session, hold).await.is_err() {

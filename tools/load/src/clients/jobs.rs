@@ -42,7 +42,8 @@ pub(super) fn measure_redis(options: &LoadOptions, redis: &Path) -> BoxResult<()
     let dir = cluster_dir(options);
     for workers in options.concurrency(&[WORKERS]) {
         for _ in 0..options.repeat {
-            drop(fs::remove_dir_all(&dir));
+            // The directory exists only if an earlier run has left it.
+            let _ = fs::remove_dir_all(&dir);
             fs::create_dir_all(&dir)?;
             let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
             let mut command = Command::new(redis);

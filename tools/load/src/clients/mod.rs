@@ -38,11 +38,18 @@ use crate::report::ResultRecord;
 /// The workload name that makes this program run as the process of the clients.
 pub(crate) const CLIENT_WORKLOAD: &str = "client-process";
 
-/// One of the two stores.
+/// The benchmarks of one store, which is quorate or etcd.
 struct ClientBench<'a> {
     options: &'a LoadOptions,
-    /// The programs of the members and of the clients, or `None` for quorate.
-    etcd: Option<(&'a Path, &'a Path)>,
+    /// The programs of etcd, or `None` for quorate.
+    etcd: Option<EtcdPrograms<'a>>,
+}
+
+/// The paths of the programs that run the members and the clients of etcd.
+#[derive(Clone, Copy)]
+struct EtcdPrograms<'a> {
+    server: &'a Path,
+    client: &'a Path,
 }
 
 /// Runs a workload against quorate, and then against etcd.
@@ -52,6 +59,7 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
         return noisy::measure(options);
     }
     let etcd = options.etcd.as_deref().zip(options.etcd_client.as_deref());
+    let etcd = etcd.map(|(server, client)| EtcdPrograms { server, client });
     // etcd has no job queue.
     let etcd = etcd.filter(|_| workload != "jobs");
     for etcd in [None].into_iter().chain(etcd.map(Some)) {
@@ -69,29 +77,39 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
                 return Err(format!("{workload} requires --members 3 or more").into());
             }
             "failover" => bench.failovers()?,
-            "idle-clients" => (0..options.repeat).try_for_each(|_| {
-                bench.idle_clients("follower").and_then(|()| bench.idle_clients("leader"))
-            })?,
+            "idle-clients" => {
+                for _ in 0..options.repeat {
+                    bench.idle_clients("follower")?;
+                    bench.idle_clients("leader")?;
+                }
+            }
             _ => return Err(format!("--via clients has no workload {workload}").into()),
         }
     }
     let redis = options.redis.as_deref().filter(|_| workload == "jobs");
-    redis.map_or(Ok(()), |redis| jobs::measure_redis(options, redis))
+    if let Some(redis) = redis {
+        jobs::measure_redis(options, redis)?;
+    }
+    Ok(())
 }
 
 impl ClientBench<'_> {
     /// Measures a workload for each pair of the numbers of callers and of connections.
     fn throughput(&self, workload: &str, loads: Vec<(usize, usize)>) -> BoxResult<()> {
-        let mut cluster = ServerCluster::start(self.options, self.etcd.map(|it| it.0))?;
+        let mut cluster = ServerCluster::start(self.options, self.etcd.map(|etcd| etcd.server))?;
         cluster.leader()?;
-        (0..self.options.members).try_for_each(|at| cluster.serve(at))?;
+        for at in 0..self.options.members {
+            cluster.serve(at)?;
+        }
         if matches!(workload, "put" | "get-lin") {
             self.start_clients(&cluster, "fill", (0, self.options.members))?.receive()?;
         }
-        for load in loads.into_iter().flat_map(|it| std::iter::repeat_n(it, self.options.repeat)) {
+        for load in
+            loads.into_iter().flat_map(|load| std::iter::repeat_n(load, self.options.repeat))
+        {
             let mut clients = self.start_clients(&cluster, workload, load)?;
             let servers: Vec<_> =
-                cluster.members.iter().flatten().map(|it| it.child.id()).collect();
+                cluster.members.iter().flatten().map(|member| member.child.id()).collect();
             self.record(workload, load, &receive_with_cpu(&mut clients, &servers)?).print();
         }
         Ok(())
@@ -101,7 +119,7 @@ impl ClientBench<'_> {
     fn idle_clients(&self, role: &str) -> BoxResult<()> {
         let members = self.options.members;
         let count = self.options.idle_clients;
-        let mut cluster = ServerCluster::start(self.options, self.etcd.map(|it| it.0))?;
+        let mut cluster = ServerCluster::start(self.options, self.etcd.map(|etcd| etcd.server))?;
         let leader = cluster.leader()?;
         let at = (leader + usize::from(role != "leader")) % members;
         // A client of etcd starts at its first address, and one of quorate at any open port.
@@ -113,7 +131,9 @@ impl ClientBench<'_> {
         clients.receive()?;
         let grown = machine::anonymous_kib(id) - before;
 
-        (0..members).filter(|other| *other != at).try_for_each(|other| cluster.serve(other))?;
+        for other in (0..members).filter(|other| *other != at) {
+            cluster.serve(other)?;
+        }
         if cluster.leader()? != leader {
             return Err("the leader has changed while the clients were connecting".into());
         }
@@ -133,7 +153,7 @@ impl ClientBench<'_> {
         load: (usize, usize),
     ) -> BoxResult<ChildProcess> {
         let mut command = match self.etcd {
-            Some((_, program)) => Command::new(program),
+            Some(etcd) => Command::new(etcd.client),
             None if workload == "jobs" => own_command(self.options, WORKER_WORKLOAD)?,
             None if workload == HOLDER_WORKLOAD => own_command(self.options, workload)?,
             None => own_command(self.options, CLIENT_WORKLOAD)?,
@@ -159,16 +179,25 @@ impl ClientBench<'_> {
         }))
     }
 
-    fn record(&self, workload: &str, load: (usize, usize), result: &Value) -> ResultRecord {
+    fn record(
+        &self,
+        workload: &str,
+        (callers, connections): (usize, usize),
+        result: &Value,
+    ) -> ResultRecord {
         let mut record = ResultRecord::new();
         record.set("peer", if self.etcd.is_some() { "etcd" } else { "quorate" });
         record.set("via", "clients");
         record.set("members", self.options.members);
         record.set("workload", workload);
-        record.set("concurrency", load.0);
-        record.set("connections", load.1);
+        record.set("concurrency", callers);
+        record.set("connections", connections);
         record.set("disk", machine::file_system(&self.options.dir));
-        result.as_object().into_iter().flatten().for_each(|(a, b)| record.set(a, b.clone()));
+        if let Some(fields) = result.as_object() {
+            for (name, value) in fields {
+                record.set(name, value.clone());
+            }
+        }
         record
     }
 }
@@ -226,7 +255,7 @@ impl ChildProcess {
 impl Drop for ChildProcess {
     fn drop(&mut self) {
         // Both calls fail only if the process has ended already.
-        drop(self.child.kill());
-        drop(self.child.wait());
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }

@@ -46,14 +46,17 @@ const OFFENDERS: [Offender; 6] = [
 pub(super) fn measure(options: &LoadOptions) -> BoxResult<()> {
     let mut quiet_rate = f64::NAN;
     let mut faults = Vec::new();
-    let is_chosen = |it: &Offender| options.offenders.as_ref().is_none_or(|all| all.contains(it));
+    let is_chosen =
+        |offender: &Offender| options.offenders.as_ref().is_none_or(|all| all.contains(offender));
     for (number, offender) in OFFENDERS.into_iter().enumerate() {
         if offender != Offender::None && !is_chosen(&offender) {
             continue;
         }
         let options = options_for(offender, options);
         let (offense, bystanders) = run(&options, number)?;
-        let all = |name: &'static str| bystanders.iter().filter_map(move |it| it[name].as_f64());
+        let all = |name: &'static str| {
+            bystanders.iter().filter_map(move |bystander| bystander[name].as_f64())
+        };
         let rate = all("ops_per_s").sum::<f64>();
         quiet_rate = if offender == Offender::None { rate } else { quiet_rate };
         let peak_mb = all("peak_rss_mb").fold(0.0, f64::max);
@@ -69,7 +72,7 @@ pub(super) fn measure(options: &LoadOptions) -> BoxResult<()> {
         record.set("memory_limit_mb", limit_mb);
         record.set("offender_calls", offense);
         record.print();
-        let errors = bystanders.iter().filter_map(|it| it["error"].as_str());
+        let errors = bystanders.iter().filter_map(|bystander| bystander["error"].as_str());
         let memory = (peak_mb > limit_mb).then_some("a member has exceeded its memory");
         faults.extend(errors.chain(memory).map(|text| format!("beside {offender:?}: {text}")));
     }
@@ -113,7 +116,9 @@ fn run(options: &LoadOptions, offender: usize) -> BoxResult<(Value, Vec<Value>)>
     offenders.request(&json!((offender, &addresses, &files)))?;
 
     let task = json!({ "bystander_seconds": options.span.as_secs_f64() });
-    (0..options.members).try_for_each(|at| cluster.member(at)?.send(&task))?;
+    for at in 0..options.members {
+        cluster.member(at)?.send(&task)?;
+    }
     let [authority, certificate, key] = files;
     let tls = Tls::from_pem_files(authority, certificate, key)?;
     let client = quorate_tcp::connect(&addresses[..1], tls).wait()?;
@@ -164,7 +169,8 @@ pub(crate) fn run_offenders() -> BoxResult<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let _clients = runtime.block_on(offenders.start())?;
     loop {
-        let [succeeded, failed] = offenders.calls.each_ref().map(|it| it.load(Ordering::Relaxed));
+        let [succeeded, failed] =
+            offenders.calls.each_ref().map(|count| count.load(Ordering::Relaxed));
         println!("{}", json!({ "succeeded": succeeded, "failed": failed }));
         if lines.next().is_none() {
             return Ok(());
@@ -184,27 +190,27 @@ impl Offenders {
             Offender::Copies => {
                 fill(&store, 16, &large).await?;
                 let ops = || (0..16).map(|at| Op::put(key(at), "").ignore_value());
-                self.repeat(&store, 256, move |it| it.txn().then(ops().collect::<Vec<_>>()));
+                self.repeat(&store, 256, move |store| store.txn().then(ops().collect::<Vec<_>>()));
             }
             Offender::Conditions => {
                 fill(&store, 100_000, &Bytes::new()).await?;
                 let condition = move || Compare::version(all()).greater_than(0);
-                self.repeat(&store, 4, move |it| {
-                    (0..99).fold(it.txn(), |txn, _| txn.when(condition())).then(Op::put("k", ""))
+                self.repeat(&store, 4, move |store| {
+                    (0..99).fold(store.txn(), |txn, _| txn.when(condition())).then(Op::put("k", ""))
                 });
             }
             Offender::Flood => {
                 for name in 0..OFFENDER_NAMES {
                     let client = quorate_tcp::connect(&self.input.1[..1], self.tls(name)?).await?;
                     let large = large.clone();
-                    self.repeat(&client, 300, move |it| it.put(key(name), large.clone()));
+                    self.repeat(&client, 300, move |client| client.put(key(name), large.clone()));
                 }
             }
             Offender::Reads => {
                 fill(&store, (200 << 20) / LARGE_VALUE_BYTES, &large).await?;
                 for name in 0..6 {
                     let client = quorate_tcp::connect(&self.input.1[..1], self.tls(name)?).await?;
-                    self.repeat(&client, 4, move |it| it.range(all()));
+                    self.repeat(&client, 4, move |client| client.range(all()));
                 }
             }
             Offender::Connections => {

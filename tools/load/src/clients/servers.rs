@@ -56,7 +56,8 @@ impl ServerCluster {
         let [peers, client_addresses, mut metrics_addresses] = free_addresses(options.members)?;
         metrics_addresses.retain(|_| etcd.is_some());
         let dir = cluster_dir(options);
-        drop(fs::remove_dir_all(&dir));
+        // The directory exists only if an earlier run has left it.
+        let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir)?;
         let mut cluster =
             Self { members: Vec::new(), client_addresses, metrics_addresses, authorities, dir };
@@ -81,7 +82,9 @@ impl ServerCluster {
         while begun.elapsed() < START_TIMEOUT {
             let roles: Vec<_> = (0..self.members.len()).map(|at| self.is_leader(at)).collect();
             let roles = roles.into_iter().collect::<BoxResult<Option<Vec<bool>>>>()?;
-            if let Some(leader) = roles.and_then(|roles| roles.iter().position(|it| *it)) {
+            if let Some(leader) =
+                roles.and_then(|roles| roles.iter().position(|is_leader| *is_leader))
+            {
                 return Ok(leader);
             }
             thread::sleep(Duration::from_millis(100));
@@ -94,7 +97,7 @@ impl ServerCluster {
         let Some(address) = self.metrics_addresses.get(at) else {
             return Ok(self.member(at)?.request(&json!("role"))?.as_bool());
         };
-        let is_ready = http_get(address, "/health").is_ok_and(|it| it.contains("\"true\""));
+        let is_ready = http_get(address, "/health").is_ok_and(|health| health.contains("\"true\""));
         let metrics = http_get(address, "/metrics").ok().filter(|_| is_ready);
         Ok(metrics.map(|text| text.contains("\netcd_server_is_leader 1")))
     }
@@ -134,7 +137,8 @@ impl ServerCluster {
         let (name, peer) = &founders[at];
         let [authority, certificate, key, clients] =
             self.member_files().map(|path| path.display().to_string());
-        let cluster: Vec<_> = founders.iter().map(|(a, b)| format!("{a}=https://{b}")).collect();
+        let cluster: Vec<_> =
+            founders.iter().map(|(name, peer)| format!("{name}=https://{peer}")).collect();
         let client = &self.client_addresses[at];
         let flags = [
             format!("name={name}"),
@@ -169,7 +173,7 @@ impl ServerCluster {
 impl Drop for ServerCluster {
     fn drop(&mut self) {
         self.members.clear();
-        drop(fs::remove_dir_all(&self.dir));
+        let _ = fs::remove_dir_all(&self.dir);
     }
 }
 

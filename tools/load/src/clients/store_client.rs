@@ -22,7 +22,8 @@ impl LoadClient for Store {
     }
 
     async fn put(&self, key: String, value: Vec<u8>) -> ClientResult<()> {
-        Ok(Self::put(self, key, value).await.map(drop)?)
+        Self::put(self, key, value).await?;
+        Ok(())
     }
 
     async fn get(&self, key: String) -> ClientResult<Option<usize>> {
@@ -47,7 +48,8 @@ impl LoadClient for Store {
     ) -> ClientResult<()> {
         let guard = self.lock("mutex/one").acquire(session).await?;
         hold(guard.token().get());
-        Ok(guard.release().await.map(drop)?)
+        guard.release().await?;
+        Ok(())
     }
 
     async fn watch(&self, key: String) -> ClientResult<Watcher> {

@@ -68,7 +68,9 @@ fn measure_warm(options: &LoadOptions, node: &Node) -> BoxResult<f64> {
     let count = (MAX_BYTES / value_bytes.max(1) as u64).clamp(1, MAX_KEYS.min(options.keys));
     let keys = options.keys - count..options.keys;
     let store = node.store();
-    keys.clone().try_for_each(|number| get(options, &store, number))?;
+    for number in keys.clone() {
+        get(options, &store, number)?;
+    }
     let gets = Arc::new(Gets { keys, serializable: true, value_bytes });
     Ok(measure_workload(options, node, &Callers::start(options.callers)?, &gets)?.0)
 }

@@ -25,10 +25,10 @@ const MAX_CATCH_UPS: usize = 64;
 /// The time between attempts to read the attributes of an overloaded node.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often a call is tried while the users and roles keep changing.
+/// The maximum number of attempts of a call while the users and roles keep changing.
 pub(super) const MAX_ATTEMPTS: usize = 64;
 
-/// The settings of authentication. Those of tokens must be the same on all members.
+/// The settings of authentication. The settings for tokens must be the same on all members.
 #[derive(Clone, Debug)]
 pub struct AuthSettings {
     /// The keys for JSON web tokens. Without them, the member issues simple tokens.
@@ -39,18 +39,22 @@ pub struct AuthSettings {
     pub bcrypt_cost: u32,
 }
 
-/// A policy, and the version of the attributes that it contains. `None` before the first read.
-pub(super) type LoadedPolicy = Option<(u64, Arc<AuthPolicy>)>;
+/// The latest policy that this member has read from its attributes.
+pub(super) struct LoadedPolicy {
+    /// The policy contains all changes up to this version of the attributes.
+    version: u64,
+    policy: Arc<AuthPolicy>,
+}
 
 pub(in crate::grpc) struct Authenticator {
     node: Arc<Node>,
-    /// Closes when the node has ended.
-    pub(super) loaded: watch::Receiver<LoadedPolicy>,
+    /// Holds `None` until the first read of the attributes. The channel closes when the node ends.
+    pub(super) loaded: watch::Receiver<Option<LoadedPolicy>>,
     jwt: Option<Arc<JwtKeys>>,
     simple_tokens: SimpleTokens,
     pub(super) hasher: PasswordHasher,
     catch_ups: Semaphore,
-    /// Orders the changes of this member, which would otherwise conflict with each other.
+    /// Lets this member make one change of the policy at a time. Concurrent changes would conflict.
     pub(super) changing: Mutex<()>,
 }
 
@@ -79,17 +83,18 @@ impl Authenticator {
     /// Returns a policy that is at least as new as all data that this member has returned so far.
     pub(super) async fn policy(&self) -> Result<Arc<AuthPolicy>, EtcdError> {
         let version = self.node.attributes_version();
-        let current = move |loaded: &LoadedPolicy| {
-            loaded.as_ref().filter(|it| it.0 >= version).map(|it| Arc::clone(&it.1))
+        let current = move |loaded: &Option<LoadedPolicy>| match loaded {
+            Some(loaded) if loaded.version >= version => Some(Arc::clone(&loaded.policy)),
+            _ => None,
         };
         if let Some(policy) = current(&self.loaded.borrow()) {
             return Ok(policy);
         }
-        // The box keeps the state of the wait out of all calls and idle streams.
+        // The wait is boxed, so that it does not enlarge the future of every call and idle stream.
         Box::pin(async {
-            let mut loaded = self.loaded.clone();
-            let loaded = loaded.wait_for(|it| current(it).is_some()).await;
-            loaded.ok().and_then(|it| current(&it)).ok_or(EtcdError::Stopped)
+            let mut receiver = self.loaded.clone();
+            let loaded = receiver.wait_for(|loaded| current(loaded).is_some()).await;
+            loaded.ok().and_then(|loaded| current(&loaded)).ok_or(EtcdError::Stopped)
         })
         .await
     }
@@ -103,10 +108,13 @@ impl Authenticator {
     /// Waits until this member has all changes of users and roles that have completed.
     pub(super) async fn catch_up(&self) -> Result<(), EtcdError> {
         let _permit = self.catch_ups.acquire().await.expect("the semaphore is never closed");
-        Ok(self.node.store().attributes().get(AUTH_ATTRIBUTE).await.map(drop)?)
+        self.node.store().attributes().get(AUTH_ATTRIBUTE).await?;
+        Ok(())
     }
 
-    /// Catches up unless there is no leader. Root must be able to save a snapshot then.
+    /// Catches up if this member knows a leader.
+    ///
+    /// Without a leader, the local policy applies, so that root can still save a snapshot.
     pub(super) async fn catch_up_if_possible(&self) -> Result<(), EtcdError> {
         if visible_leader(&self.node.status()).is_none() {
             return Ok(());
@@ -122,12 +130,16 @@ impl Authenticator {
         is_starting: bool,
     ) -> Result<String, EtcdError> {
         let permit = self.hasher.admit_login(connection)?;
-        // The call keeps only a few bytes while it waits. No user has a name above this length.
+        // A waiting login must hold little memory, so keep only what can match a user. No user has
+        // a longer name, and bcrypt ignores the rest of a longer password.
         let name =
             if request.name.len() > MAX_NAME_BYTES { String::new() } else { request.name.clone() };
         let password: Vec<u8> = request.password.bytes().take(MAX_PASSWORD_BYTES).collect();
         drop(request);
         self.catch_up_if_possible().await?;
+
+        // The password can change while bcrypt runs. So the token is issued in the next iteration,
+        // and only if the user still has the hash that was verified.
         let mut verified: Option<Bytes> = None;
         for _ in 0..MAX_ATTEMPTS {
             let policy = self.policy_for(is_starting).await?;
@@ -135,14 +147,15 @@ impl Authenticator {
                 return Err(EtcdError::AuthNotEnabled);
             }
             let hash = policy.password_hash(&name)?;
-            if verified.is_some_and(|it| it == hash) {
+            if verified.is_some_and(|verified| verified == hash) {
                 let Some(keys) = self.jwt.clone() else {
                     return Ok(SimpleTokens::issue(&policy, wall_clock_ms(), &name));
                 };
                 let claims = keys.claims(&policy, wall_clock_ms(), &name);
                 return permit.run(move || keys.sign(&claims)).await?;
             }
-            // Waiting logins would keep many versions of the policy in memory.
+            // Release the policy before the wait. Otherwise waiting logins would keep many versions
+            // of it in memory.
             drop(policy);
             if !permit.verify(&password, &hash).await? {
                 return Err(EtcdError::AuthFailed);
@@ -167,17 +180,19 @@ impl Authenticator {
 }
 
 /// Publishes the policy after each change of the attributes, until the node ends.
-async fn follow(node: &Node, sender: &watch::Sender<LoadedPolicy>) {
+async fn follow(node: &Node, sender: &watch::Sender<Option<LoadedPolicy>>) {
     let mut retries = interval(RETRY_INTERVAL);
     loop {
         let step = async {
             let version = node.attributes_version();
             let attributes = node.store().attributes().list_local(AUTH_ATTRIBUTE).await?;
             let attributes = BTreeMap::from_iter(attributes);
-            let old = sender.borrow().clone().map(|it| it.1);
-            let same = old.filter(|old| old.attributes == attributes);
-            let policy = same.unwrap_or_else(|| AuthPolicy::new(node.store(), attributes).into());
-            sender.send_replace(Some((version, policy)));
+            let old = sender.borrow().as_ref().map(|loaded| Arc::clone(&loaded.policy));
+            let policy = match old.filter(|old| old.attributes == attributes) {
+                Some(unchanged) => unchanged,
+                None => Arc::new(AuthPolicy::new(node.store(), attributes)),
+            };
+            sender.send_replace(Some(LoadedPolicy { version, policy }));
             node.attributes_changed(version).await
         };
         match step.await {

@@ -18,11 +18,11 @@ use crate::grpc::{ClientConnection, Services};
 
 /// The common name of the verified certificate of a client, as an extension of its requests.
 ///
-/// It is the user of a call without a token.
+/// This name is the user of a call without a token.
 #[derive(Clone, Debug)]
 pub struct CertificateUser(pub Arc<str>);
 
-/// Marks a request to a member that may not have caught up since its start, as an extension.
+/// An extension that marks a request to a member that may not have caught up since its start.
 ///
 /// Such a member may not have applied the entry that turned authentication on. So it treats
 /// authentication as on if the user `root` has the role `root`.
@@ -42,7 +42,8 @@ pub(in crate::grpc) struct RpcCaller {
     token: Option<HeaderValue>,
     certificate: Option<CertificateUser>,
     connection: Option<ClientConnection>,
-    /// The user of the token. The call continues after the token has expired.
+    /// The user of the token, after its first verification. The token is not verified again, so a
+    /// call continues after its token has expired.
     login: Option<Arc<UserRights>>,
     accepts_old_token: bool,
     is_starting: bool,
@@ -65,7 +66,7 @@ impl Services {
 }
 
 impl RpcCaller {
-    /// Accepts a JWT with an old revision, so that one login suffices for several changes.
+    /// Accepts a JWT with an old auth revision, so that one login suffices for several changes.
     pub(super) fn accepting_old_token(self) -> Self {
         Self { accepts_old_token: true, ..self }
     }
@@ -78,7 +79,7 @@ impl RpcCaller {
         self.run(false, call).await
     }
 
-    /// Runs a call that makes one write with the store of its rights.
+    /// Runs a call that makes one write. The call must use the store of the rights that it gets.
     pub(in crate::grpc) async fn write<T, F: Future<Output = Result<T, EtcdError>>>(
         &mut self,
         call: impl Fn(Arc<UserRights>) -> F,
@@ -94,7 +95,9 @@ impl RpcCaller {
         self.read(|rights| std::future::ready(check(&rights))).await
     }
 
-    /// Fails unless the caller is root now. Use this for changes outside the store.
+    /// Catches up, and fails unless the caller is root.
+    ///
+    /// Use this for changes that do not go through the store, and so carry no auth revision.
     pub(in crate::grpc) async fn require_current_root(&mut self) -> Result<(), EtcdError> {
         self.auth.catch_up().await?;
         self.require(UserRights::check_root).await
@@ -102,7 +105,8 @@ impl RpcCaller {
 
     /// Waits for `work`, unless the rights of the caller stop passing `check` first.
     ///
-    /// The result can be from after such a change, so the caller must check once more.
+    /// `work` can finish just after the rights were lost, so check them again before using its
+    /// result.
     pub(in crate::grpc) async fn unless_refused<T>(
         &mut self,
         check: impl Fn(&UserRights) -> Result<(), EtcdError>,
@@ -172,13 +176,15 @@ impl RpcCaller {
         Ok(rights)
     }
 
+    /// Returns the rights for one attempt. A write without a user counts for its connection.
     fn with_share(&self, rights: &Arc<UserRights>, is_write: bool) -> Arc<UserRights> {
-        match self.connection.as_ref().filter(|_| is_write) {
-            Some(connection) => Arc::clone(rights).for_connection(connection),
-            None => Arc::clone(rights),
+        match &self.connection {
+            Some(connection) if is_write => Arc::clone(rights).for_connection(connection),
+            _ => Arc::clone(rights),
         }
     }
 
+    /// Runs `call`, and repeats it if the policy has changed or if this member may be behind.
     async fn run<T, F: Future<Output = Result<T, EtcdError>>>(
         &mut self,
         is_write: bool,
@@ -186,7 +192,7 @@ impl RpcCaller {
     ) -> Result<T, EtcdError> {
         let mut has_caught_up = false;
         for _ in 0..MAX_ATTEMPTS {
-            let refusal = match self.rights().await {
+            let error = match self.rights().await {
                 Err(error) => error,
                 Ok(rights) => match call(self.with_share(&rights, is_write)).await {
                     Err(EtcdError::PolicyChanged) => continue,
@@ -200,18 +206,24 @@ impl RpcCaller {
                     },
                 },
             };
-            if !refusal.is_refusal() || std::mem::replace(&mut has_caught_up, true) {
-                return Err(refusal);
+            if !error.is_refusal() || has_caught_up {
+                return Err(error);
             }
-            // Another error would end a whole stream because of one refused watcher.
-            self.auth.catch_up_if_possible().await.or(Err(refusal))?;
+
+            // This member may not know the user or the permission yet, so catch up and try again.
+            // If that fails, return the refusal: any other error would end a whole stream because
+            // of one refused watcher.
+            has_caught_up = true;
+            if self.auth.catch_up_if_possible().await.is_err() {
+                return Err(error);
+            }
         }
         Err(EtcdError::OldAuthRevision)
     }
 }
 
 /// A subscription to the changes of the policy.
-pub(in crate::grpc) struct PolicyChanges(watch::Receiver<LoadedPolicy>);
+pub(in crate::grpc) struct PolicyChanges(watch::Receiver<Option<LoadedPolicy>>);
 
 impl PolicyChanges {
     /// Waits until the policy may have changed. Never returns after the node has ended.

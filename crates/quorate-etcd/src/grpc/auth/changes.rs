@@ -17,7 +17,7 @@ use crate::proto::authpb::{Permission, Role, User, UserAddOptions};
 
 pub(super) const MAX_NAME_BYTES: usize = 1_000;
 
-/// The limit of one user or role, which is that of an attribute.
+/// The maximum size of one user or role, which is the maximum size of an attribute.
 const MAX_RECORD_BYTES: usize = 64 << 10;
 
 /// The limit of all users and roles. It leaves room for the URLs and alarms of the members.
@@ -50,7 +50,7 @@ impl AuthPolicy {
         vec![mode_change(mode), (SECRET_ATTRIBUTE.into(), None)]
     }
 
-    /// Adds a user. Without a hash, the user can only be the name of a certificate.
+    /// Adds a user. A user without a password hash can only authenticate with a certificate.
     pub(super) fn add_user(&self, name: &str, hash: Option<Bytes>) -> PolicyChange {
         if name.is_empty() {
             return Err(EtcdError::UserEmpty);
@@ -70,8 +70,8 @@ impl AuthPolicy {
     pub(super) fn delete_user(&self, name: &str) -> PolicyChange {
         self.protect_root(name == ROOT)?;
         self.user(name)?;
-        let deletions =
-            [USER_ATTRIBUTES, PASSWORD_ATTRIBUTES].map(|it| (attribute_key(it, name), None));
+        let deletions = [USER_ATTRIBUTES, PASSWORD_ATTRIBUTES]
+            .map(|prefix| (attribute_key(prefix, name), None));
         Ok([mode_change(self.next_mode())].into_iter().chain(deletions).collect())
     }
 
@@ -114,7 +114,7 @@ impl AuthPolicy {
         self.put(ROLE_ATTRIBUTES, name, &role)
     }
 
-    /// Deletes a role, and takes it from all users.
+    /// Deletes a role, and revokes it from all users.
     pub(super) fn delete_role(&self, role: &str) -> PolicyChange {
         self.protect_root(role == ROOT)?;
         self.role(role)?;
@@ -138,7 +138,7 @@ impl AuthPolicy {
             return Err(EtcdError::InvalidAuthManagement);
         }
         let mut role = self.role(name)?;
-        role.key_permission.retain(|it| (&it.key, &it.range_end) != (&new.key, &new.range_end));
+        role.key_permission.retain(|old| old.key != new.key || old.range_end != new.range_end);
         role.key_permission.push(new.clone());
         role.key_permission.sort_by(|a, b| a.key.cmp(&b.key));
         self.put(ROLE_ATTRIBUTES, name, &role)
@@ -147,7 +147,8 @@ impl AuthPolicy {
     pub(super) fn revoke_permission(&self, name: &str, key: &[u8], end: &[u8]) -> PolicyChange {
         let mut role = self.role(name)?;
         let before = role.key_permission.len();
-        role.key_permission.retain(|it| it.key != key || it.range_end != end);
+        role.key_permission
+            .retain(|permission| permission.key != key || permission.range_end != end);
         if role.key_permission.len() == before {
             return Err(EtcdError::PermissionNotGranted);
         }
@@ -192,14 +193,14 @@ fn mode_change(mode: AuthMode) -> (Bytes, Option<Bytes>) {
     (AUTH_ATTRIBUTE.into(), Some(mode.encode()))
 }
 
-/// Returns the user without a role, or `None` if the user does not have it.
+/// Returns the user with `role` removed, or `None` if the user does not have that role.
 fn without_role(mut user: User, role: &str) -> Option<User> {
     let before = user.roles.len();
     user.roles.retain(|held| held != role);
     (user.roles.len() < before).then_some(user)
 }
 
-/// Returns the kind and the name of the record in an attribute.
+/// Returns the kind ("user" or "role") and the name of the record with this attribute key.
 fn record_name(key: &[u8]) -> Option<(&'static str, &[u8])> {
     let user = key.strip_prefix(USER_ATTRIBUTES.as_bytes()).map(|name| ("user", name));
     user.or_else(|| key.strip_prefix(ROLE_ATTRIBUTES.as_bytes()).map(|name| ("role", name)))

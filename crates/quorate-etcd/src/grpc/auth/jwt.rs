@@ -36,7 +36,7 @@ pub struct JwtKeys {
 }
 
 impl JwtKeys {
-    /// Parses the keys for a signing method, such as `RS256`. Only those of HMAC are not PEM.
+    /// Parses the keys for a signing method, such as `RS256`. All keys are PEM, except for HMAC.
     ///
     /// # Errors
     ///
@@ -65,12 +65,14 @@ impl JwtKeys {
             (_, _, None) => bail!("{method} has no key: set priv-key"),
         };
         let public = public.context(invalid("pub-key"))?;
+
         let mut validation = Validation::new(algorithm);
         validation.leeway = 0;
         validation.validate_nbf = true;
         validation.validate_aud = false;
         let keys = Self { algorithm, private, public, validation, ttl };
         if keys.private.is_some() {
+            // Sign and verify one token, to detect keys that do not match.
             let probe = keys.sign(&json!({ "exp": u64::MAX })).ok().context(invalid("priv-key"))?;
             keys.decode(probe.as_bytes()).context("pub-key does not belong to priv-key")?;
         }
@@ -97,7 +99,8 @@ impl JwtKeys {
 
     /// Returns the rights of the user of a token.
     ///
-    /// With `accepts_old`, a token of this cluster stays valid after changes of other records.
+    /// A token with an old auth revision is rejected. With `accepts_old`, it stays valid as long as
+    /// its `login` claim matches, so changes of other users and of roles do not affect it.
     pub(super) fn verify(
         &self,
         policy: &AuthPolicy,
@@ -107,7 +110,9 @@ impl JwtKeys {
         let claims = self.decode(token).ok_or(EtcdError::InvalidToken)?;
         let user = claims["username"].as_str().zip(claims["revision"].as_u64());
         let (name, revision) = user.ok_or(EtcdError::InvalidToken)?;
-        let is_same_login = claims.get("login").map(|it| *it == login_claim(policy, name));
+
+        // A token that another program has issued has no `login` claim.
+        let is_same_login = claims.get("login").map(|claim| *claim == login_claim(policy, name));
         if revision < policy.mode.revision && !(accepts_old && is_same_login == Some(true)) {
             return Err(EtcdError::OldAuthRevision);
         }

@@ -167,12 +167,13 @@ impl Auth for Services {
         request: Request<pb::AuthRoleGetRequest>,
     ) -> RpcResult<pb::AuthRoleGetResponse> {
         let name = &request.get_ref().role;
-        let holds = |it: &UserRights| it.user.as_ref().is_some_and(|it| it.roles.contains(name));
-        let mut perm = self.read_policy(&request, holds).await?.role(name)?.key_permission;
+        let holds_role = |rights: &UserRights| {
+            rights.user.as_ref().is_some_and(|user| user.roles.contains(name))
+        };
+        let mut perm = self.read_policy(&request, holds_role).await?.role(name)?.key_permission;
         if name == ROOT {
             let perm_type = permission::Type::Readwrite.into();
-            let range_end = "\0".into();
-            perm = vec![Permission { perm_type, key: Bytes::new(), range_end }];
+            perm = vec![Permission { perm_type, key: Bytes::new(), range_end: "\0".into() }];
         }
         let response = pb::AuthRoleGetResponse { header: self.current_header()?, perm };
         Ok(self.send(&ClientConnection::of(&request), response).await)
@@ -223,7 +224,7 @@ impl Auth for Services {
 }
 
 impl Services {
-    /// Returns the latest policy, if the caller is root or `is_own` holds for its rights.
+    /// Returns the latest policy, if the caller is root or asks for its own record (`is_own`).
     async fn read_policy<T>(
         &self,
         request: &Request<T>,

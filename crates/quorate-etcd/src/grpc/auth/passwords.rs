@@ -16,17 +16,17 @@ use crate::grpc::error::EtcdError;
 /// bcrypt ignores the rest of a longer password.
 pub(super) const MAX_PASSWORD_BYTES: usize = 72;
 
-/// The number of logins that are in progress at a time. Further ones fail.
+/// The maximum number of logins in progress at a member. Further logins fail.
 const MAX_PENDING_LOGINS: usize = 1_024;
 
-/// The threads for the passwords of a member, and the limit of its logins.
+/// Limits the threads that hash passwords, and the number of logins in progress at a member.
 #[derive(Debug)]
 pub struct PasswordHasher {
     cost: u32,
     permits: Semaphore,
-    /// Half of the processors, so that a flood of logins leaves the others to the remaining calls.
+    /// Half of the processors, so that other calls still run during a flood of logins.
     login_threads: Arc<Semaphore>,
-    /// Root can set a password during a flood of logins.
+    /// A separate thread, so that root can set a password during a flood of logins.
     new_password_thread: Arc<Semaphore>,
 }
 
@@ -63,7 +63,7 @@ impl PasswordHasher {
         Ok(HashingPermit { hasher: self, _permits: permits })
     }
 
-    /// Returns the hash to store: that of `password`, or else the one that a client sent in Base64.
+    /// Returns the hash of `password`, or if that is empty, the hash that `hashed` has in Base64.
     ///
     /// # Errors
     ///
@@ -86,7 +86,7 @@ impl PasswordHasher {
         let work = move || bcrypt::hash_with_result(password, cost);
         let hash = run_on(&self.new_password_thread, work).await?;
         let hash = hash.map_err(|error| EtcdError::Other(Code::Internal, error.to_string()))?;
-        // The version that etcd writes.
+        // etcd writes its hashes in the format `$2a$`.
         Ok(hash.format_for_version(Version::TwoA).into())
     }
 }
@@ -104,7 +104,8 @@ impl HashingPermit<'_> {
         self.run(move || match hash {
             Some(hash) => bcrypt::verify(password, &hash).unwrap_or(false),
             None => {
-                drop(std::hint::black_box(bcrypt::hash_with_salt(password, cost, [0; 16])));
+                // Only the time matters: it must not reveal whether the user exists.
+                let _ = std::hint::black_box(bcrypt::hash_with_salt(password, cost, [0; 16]));
                 false
             }
         })
@@ -124,7 +125,9 @@ impl HashingPermit<'_> {
     }
 }
 
-/// Runs work on one of `threads`. The work keeps its thread also if the client cancels its call.
+/// Runs `work` on a blocking thread, when `threads` has a permit.
+///
+/// The permit is held until the work ends, even if the client cancels.
 async fn run_on<T: Send + 'static>(
     threads: &Arc<Semaphore>,
     work: impl FnOnce() -> T + Send + 'static,
@@ -139,6 +142,6 @@ async fn run_on<T: Send + 'static>(
 
 /// Returns the text of a valid hash.
 fn parse(hash: &[u8]) -> Option<&str> {
-    let is_valid = |it: HashParts| (4..=31).contains(&it.get_cost());
+    let is_valid = |parts: HashParts| (4..=31).contains(&parts.get_cost());
     str::from_utf8(hash).ok().filter(|text| text.parse().is_ok_and(is_valid))
 }

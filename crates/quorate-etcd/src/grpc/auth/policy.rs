@@ -22,7 +22,9 @@ use crate::proto::authpb::{Permission, Role, User};
 /// The name of the user that authentication requires, and of the role that allows everything.
 pub(super) const ROOT: &str = "root";
 
-/// The approximate limit of the rights that a policy keeps. Many users can share a large role.
+/// The approximate size limit of the cache of rights.
+///
+/// The cache can outgrow the attributes, because each user has its own copy of a shared role.
 const MAX_CACHED_BYTES: usize = 32 << 20;
 
 /// The approximate memory of a permission in an [`Access`], or of a user, beyond its bytes.
@@ -36,10 +38,17 @@ pub(in crate::grpc) struct AuthPolicy {
     store: Store,
     /// The rights of every caller while authentication is off.
     pub(super) unlimited: Arc<UserRights>,
-    /// The rights of the users that have made calls, and their size in bytes.
-    cache: Mutex<(HashMap<String, Arc<UserRights>>, usize)>,
+    cache: Mutex<RightsCache>,
     /// The result of [`Self::enabled_if_possible`], if it differs from this policy.
     enabled: OnceLock<Option<Arc<Self>>>,
+}
+
+/// The rights of the users that have made calls.
+#[derive(Default)]
+struct RightsCache {
+    by_user: HashMap<String, Arc<UserRights>>,
+    /// The estimated memory of `by_user`.
+    bytes: usize,
 }
 
 impl AuthPolicy {
@@ -71,7 +80,7 @@ impl AuthPolicy {
     /// Returns the bcrypt hash of a user, which is empty if the user cannot log in.
     pub(super) fn password_hash(&self, name: &str) -> Result<Bytes, EtcdError> {
         let user: Option<User> = self.record(USER_ATTRIBUTES, name)?;
-        let user = user.filter(|user| !user.options.is_some_and(|it| it.no_password));
+        let user = user.filter(|user| !user.options.is_some_and(|options| options.no_password));
         Ok(user.map(|user| user.password).unwrap_or_default())
     }
 
@@ -102,15 +111,16 @@ impl AuthPolicy {
 
     /// Returns the rights of a user. An unknown user has no permissions.
     pub(super) fn rights(&self, name: &str) -> Result<Arc<UserRights>, EtcdError> {
-        if let Some(rights) = self.cache.lock().0.get(name) {
+        if let Some(rights) = self.cache.lock().by_user.get(name) {
             return Ok(Arc::clone(rights));
         }
+
         let user: Option<User> = self.record(USER_ATTRIBUTES, name)?;
         let roles = user.as_ref().map_or(&[][..], |user| &user.roles);
         let mut access = Access::none();
         let mut bytes = 4 * ITEM_OVERHEAD_BYTES + 2 * name.len();
-        for name in roles {
-            let role: Role = self.record(ROLE_ATTRIBUTES, name)?.unwrap_or_default();
+        for role_name in roles {
+            let role: Role = self.record(ROLE_ATTRIBUTES, role_name)?.unwrap_or_default();
             bytes += 4 * role.encoded_len() + (role.key_permission.len() + 1) * ITEM_OVERHEAD_BYTES;
             access = role.key_permission.into_iter().fold(access, add_permission);
         }
@@ -118,13 +128,14 @@ impl AuthPolicy {
         let mode = self.attributes.get(AUTH_ATTRIBUTE.as_bytes());
         let rights = UserRights::new(&self.store, mode, name, user, access);
         let rights = Arc::new(UserRights { login_id: self.login_id(name), ..rights });
+
         if rights.user.is_some() {
             let mut cache = self.cache.lock();
-            if cache.1 + bytes > MAX_CACHED_BYTES {
-                *cache = (HashMap::new(), 0);
+            if cache.bytes + bytes > MAX_CACHED_BYTES {
+                *cache = RightsCache::default();
             }
-            cache.0.insert(name.to_owned(), Arc::clone(&rights));
-            cache.1 += bytes;
+            cache.by_user.insert(name.to_owned(), Arc::clone(&rights));
+            cache.bytes += bytes;
         }
         Ok(rights)
     }
@@ -136,12 +147,12 @@ impl AuthPolicy {
 
     /// Signs `data` for a user, without decoding a record.
     ///
-    /// The signature changes with the secret, and when the user is added, deleted or gets a
-    /// password, even an earlier one.
+    /// The signature changes when the secret changes, when the user is added or deleted, and when
+    /// the password of the user is set, even to an earlier value.
     pub(super) fn sign(&self, name: &str, data: &[u8]) -> hmac::Tag {
         let attribute = |prefix| self.attributes.get(&attribute_key(prefix, name));
         let exists = [u8::from(attribute(USER_ATTRIBUTES).is_some())];
-        let revision = attribute(PASSWORD_ATTRIBUTES).map_or(&[][..], |it| it);
+        let revision = attribute(PASSWORD_ATTRIBUTES).map_or(&[][..], |revision| revision);
         let mut context = hmac::Context::with_key(&self.secret);
         for part in [name.as_bytes(), &exists, revision, data] {
             context.update(&(part.len() as u64).to_be_bytes());
@@ -172,21 +183,29 @@ impl UserRights {
         user: Option<User>,
         access: Option<Access>,
     ) -> Self {
-        // Each put reads the alarms, which are attributes. The services reserve the rest for root.
+        // Every user needs maintenance access, because each put reads the alarms, which are
+        // attributes. The services themselves reserve all other maintenance for root.
         let enforced = access.clone().map_or_else(Access::all, Access::maintenance);
         let store = store.restricted(enforced.only_while(AUTH_ATTRIBUTE, mode.cloned()));
         let store = store.with_share(name.to_owned());
         Self { store, name: name.to_owned(), user, access, login_id: Vec::new() }
     }
 
-    /// Gives a caller without a user a share of the writes for its connection.
+    /// Makes the writes of a caller without a user count against the share of its connection.
+    ///
+    /// The writes of a user already count against the share of that user.
     pub(super) fn for_connection(self: Arc<Self>, connection: &ClientConnection) -> Arc<Self> {
         if !self.name.is_empty() || self.access.is_some() {
             return self;
         }
         let store = self.store.with_share(connection.id());
-        let (name, login_id) = Default::default();
-        Arc::new(Self { store, name, user: None, access: None, login_id })
+        Arc::new(Self {
+            store,
+            name: String::new(),
+            user: None,
+            access: None,
+            login_id: Vec::new(),
+        })
     }
 
     pub(in crate::grpc) fn check_root(&self) -> Result<(), EtcdError> {
@@ -206,7 +225,11 @@ impl UserRights {
     }
 
     fn check(&self, allows: impl FnOnce(&Access) -> bool) -> Result<(), EtcdError> {
-        self.access.as_ref().is_none_or(allows).then_some(()).ok_or(EtcdError::PermissionDenied)
+        if self.access.as_ref().is_none_or(allows) {
+            Ok(())
+        } else {
+            Err(EtcdError::PermissionDenied)
+        }
     }
 }
 

@@ -17,7 +17,7 @@ use crate::grpc::error::EtcdError;
 
 const SIGNATURE_BYTES: usize = 32;
 
-/// The number of tokens in each of the two tables of [`TokenUses`], which then take 5 MiB each.
+/// The maximum number of tokens in each table of [`TokenUses`]. A full table takes 5 MiB.
 const MAX_TOKENS: usize = 100_000;
 
 type TokenSignature = [u8; SIGNATURE_BYTES];
@@ -52,14 +52,23 @@ impl SimpleTokens {
             Some((signature, time, str::from_utf8(name).ok()?))
         };
         let (signature, time, name) = split().ok_or(EtcdError::InvalidToken)?;
-        let is_valid = verify_slices_are_equal(policy.sign(name, time).as_ref(), signature).is_ok()
-            && self.uses.lock().extend(now_ms, *signature, u64::from_be_bytes(*time), self.ttl_ms);
-        // Building the rights can be slow, so a forged token must not cause it.
-        if is_valid { policy.rights(name) } else { Err(EtcdError::InvalidToken) }
+
+        // Building the rights can be slow, so reject a forged or expired token first.
+        if verify_slices_are_equal(policy.sign(name, time).as_ref(), signature).is_err() {
+            return Err(EtcdError::InvalidToken);
+        }
+        let issued_ms = u64::from_be_bytes(*time);
+        let is_live = self.uses.lock().extend(now_ms, *signature, issued_ms, self.ttl_ms);
+        if !is_live {
+            return Err(EtcdError::InvalidToken);
+        }
+        policy.rights(name)
     }
 }
 
-/// When this member has last seen each token. A forgotten token counts from its login.
+/// The time at which this member has last seen each token.
+///
+/// The TTL of a token that is in neither table counts from its login.
 #[derive(Debug, Default)]
 pub struct TokenUses {
     recent: HashMap<TokenSignature, u64>,

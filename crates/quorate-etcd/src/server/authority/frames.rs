@@ -21,7 +21,7 @@ pub(super) const PRIORITY: u8 = 0x20;
 const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 const MAX_BLOCK_FRAMES: usize = 8;
 
-/// The position in the bytes of a client.
+/// Follows the frames in the bytes that a client sends.
 #[derive(Default)]
 pub(super) struct FrameScanner {
     position: ScanPosition,
@@ -34,20 +34,31 @@ enum ScanPosition {
     Preface,
     /// The next frame begins after this number of bytes.
     Frames(usize),
-    /// The connection uses HTTP/1.1, or has an error that `h2` will find. No later byte changes.
+    /// The connection uses HTTP/1.1, or has an error that `h2` will find. All bytes pass as is.
     Stopped,
 }
 
+/// The first part of the input of a scan. It is empty if only the position has changed.
+pub(super) struct ScannedPart {
+    pub(super) length: usize,
+    /// The frames that replace the part, if it contains an invalid authority.
+    pub(super) replacement: Option<Vec<u8>>,
+}
+
+impl ScannedPart {
+    fn unchanged(length: usize) -> Self {
+        Self { length, replacement: None }
+    }
+}
+
 impl FrameScanner {
-    /// Returns the length of the next part of `input`, and its replacement if it needs one.
-    ///
-    /// Returns `None` if that takes more input.
-    pub(super) fn scan(&mut self, input: &[u8]) -> Option<(usize, Option<Vec<u8>>)> {
+    /// Scans the next part of `input`. Returns `None` if that takes more input.
+    pub(super) fn scan(&mut self, input: &[u8]) -> Option<ScannedPart> {
         if input.is_empty() {
             return None;
         }
         self.position = match self.position {
-            ScanPosition::Stopped => return Some((input.len(), None)),
+            ScanPosition::Stopped => return Some(ScannedPart::unchanged(input.len())),
             ScanPosition::Preface if input.starts_with(PREFACE) => {
                 ScanPosition::Frames(PREFACE.len())
             }
@@ -60,7 +71,8 @@ impl FrameScanner {
                 first => match read_block(first, input) {
                     Ok((length, block)) => {
                         let repaired = self.entries.repair(&block);
-                        return Some((length, repaired.map(|block| write_block(first, &block))));
+                        let replacement = repaired.map(|block| write_block(first, &block));
+                        return Some(ScannedPart { length, replacement });
                     }
                     Err(BlockError::Incomplete) => return None,
                     Err(BlockError::Invalid) => ScanPosition::Stopped,
@@ -69,10 +81,10 @@ impl FrameScanner {
             ScanPosition::Frames(rest) => {
                 let length = rest.min(input.len());
                 self.position = ScanPosition::Frames(rest - length);
-                return Some((length, None));
+                return Some(ScannedPart::unchanged(length));
             }
         };
-        Some((0, None))
+        Some(ScannedPart::unchanged(0))
     }
 }
 
@@ -119,7 +131,7 @@ fn read_block(first: FrameHeader, input: &[u8]) -> Result<(usize, Cow<'_, [u8]>)
     for index in 0..MAX_BLOCK_FRAMES {
         let header = FrameHeader::parse(rest).ok_or(BlockError::Incomplete)?;
         let is_expected =
-            index == 0 || (header.kind, header.stream) == (CONTINUATION, first.stream);
+            index == 0 || (header.kind == CONTINUATION && header.stream == first.stream);
         if !is_expected || header.payload_bytes > MAX_PAYLOAD_BYTES {
             break;
         }

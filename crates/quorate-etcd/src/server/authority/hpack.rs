@@ -24,9 +24,9 @@ const SIZE_UPDATE: u8 = 0x20;
 
 const REPLACEMENT: u8 = b'!';
 
-/// Has a bit for each entry of the dynamic table that is an authority. The lowest is the newest.
+/// Has a set bit for each authority in the dynamic table. Bit 0 is the newest entry.
 ///
-/// The table has at most 4096 bytes, and each entry takes more than 32.
+/// 128 bits suffice: the table has at most 4096 bytes, and each entry takes more than 32.
 #[derive(Default)]
 pub(super) struct AuthorityEntries(u128);
 
@@ -39,7 +39,8 @@ impl AuthorityEntries {
         while let Some(&first) = rest.first() {
             let start = block.len() - rest.len();
             // If the block is malformed, `h2` closes the connection.
-            if self.read_field(&mut rest)? {
+            let is_invalid_authority = self.read_field(&mut rest)?;
+            if is_invalid_authority {
                 let added = if first & INDEXED == 0 { first & ADDED } else { 0 };
                 repaired.extend_from_slice(&block[copied..start]);
                 repaired.extend([added | NAME_INDEX, 1, REPLACEMENT]);
@@ -49,7 +50,7 @@ impl AuthorityEntries {
         (copied > 0).then(|| [&repaired, &block[copied..]].concat())
     }
 
-    /// Reads a field, and returns whether it is an invalid authority.
+    /// Reads a field, and returns whether it is an invalid authority, or `None` if it is malformed.
     fn read_field(&mut self, input: &mut &[u8]) -> Option<bool> {
         let first = *input.first()?;
         if first & INDEXED != 0 {
@@ -58,7 +59,8 @@ impl AuthorityEntries {
         }
         let is_added = first & ADDED != 0;
         if !is_added && first & SIZE_UPDATE != 0 {
-            return read_integer(input, 5).map(|_| false);
+            read_integer(input, 5)?;
+            return Some(false);
         }
         let is_authority = match read_integer(input, if is_added { 6 } else { 4 })? {
             0 => matches!(read_string(input)?, (false, NAME) | (true, HUFFMAN_NAME)),
@@ -89,7 +91,7 @@ fn read_integer(input: &mut &[u8], bits: u8) -> Option<usize> {
     if value < limit {
         return Some(value);
     }
-    // `h2` accepts no more bytes either.
+    // Like `h2`, accept at most four more bytes.
     for shift in [0, 7, 14, 21] {
         let byte = *input.split_off_first()?;
         value += usize::from(byte & 0x7f) << shift;

@@ -4,6 +4,9 @@
 //! crate `h2` resets such a stream, and has no option to allow it (hyperium/h2#525). So this module
 //! replaces each invalid authority by `!` before `h2` reads it. No host has that name.
 //!
+//! A published crate cannot depend on a fork of `h2`, and decoding and encoding all headers again
+//! would cost time in each call.
+//!
 //! | file | content |
 //! |---|---|
 //! | `mod.rs` | holds bytes back until a header block is complete |
@@ -23,7 +26,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use self::frames::FrameScanner;
+use self::frames::{FrameScanner, ScannedPart};
 
 /// The connection of a client, in whose requests each authority is valid.
 ///
@@ -43,7 +46,10 @@ impl<S> AuthorityRepair<S> {
         Self { stream, scanner, incomplete: Vec::new(), scanned: Bytes::new() }
     }
 
-    /// Scans new bytes. Returns how many of the first ones the reader can use, and keeps the rest.
+    /// Scans new bytes, and returns how many bytes at their start the reader can use unchanged.
+    ///
+    /// The other bytes move to `incomplete`, or replace `scanned`, which the reader must have
+    /// taken.
     fn receive(&mut self, new: &[u8]) -> usize {
         let is_continued = !self.incomplete.is_empty();
         if is_continued {
@@ -53,8 +59,8 @@ impl<S> AuthorityRepair<S> {
         let mut usable = 0;
         let mut end = 0;
         let mut scanned = Vec::new();
-        while let Some((length, repaired)) = self.scanner.scan(&input[end..]) {
-            match repaired {
+        while let Some(ScannedPart { length, replacement }) = self.scanner.scan(&input[end..]) {
+            match replacement {
                 Some(frames) => scanned.extend(frames),
                 None if !is_continued && scanned.is_empty() => usable += length,
                 None => scanned.extend_from_slice(&input[end..][..length]),
@@ -90,7 +96,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRepair<S> {
             }
         }
         let length = self.scanned.len().min(buffer.remaining());
-        // This takes the allocation too if it takes all bytes, so an idle connection has none.
+        // Taking all bytes also releases their allocation, so an idle connection holds no buffer.
         buffer.put_slice(&self.scanned.copy_to_bytes(length));
         Poll::Ready(Ok(()))
     }

@@ -36,14 +36,18 @@ struct RandomClient {
 
 impl RandomClient {
     fn new(seed: u64) -> Self {
-        let rng = Rng::with_seed(seed);
-        let sent = PREFACE.to_vec();
-        let mut client = Self { rng, table: VecDeque::new(), table_bytes: 4096, sent };
+        let mut client = Self {
+            rng: Rng::with_seed(seed),
+            table: VecDeque::new(),
+            table_bytes: 4096,
+            sent: PREFACE.to_vec(),
+        };
+        // A connection starts with a SETTINGS frame.
         client.frame(4, 0, 0, b"");
         client
     }
 
-    /// Sends a request, and returns the value of its other header.
+    /// Sends a request, and returns the value of its header `other`.
     fn request(&mut self, stream: u32, authority: &[u8]) -> String {
         let mut block = Vec::new();
         if self.rng.u8(..20) == 0 {
@@ -87,8 +91,11 @@ impl RandomClient {
         let is_authority = name == ":authority";
         let known = self.table.iter().position(|entry| (entry.0, &*entry.1) == (name, value));
         let known = known.map(|age| 62 + age).or((is_authority && value.is_empty()).then_some(1));
-        if let Some(index) = known.filter(|_| self.rng.u8(..4) > 0) {
-            return integer(block, 0x80, 7, index);
+        if let Some(index) = known
+            && self.rng.u8(..4) > 0
+        {
+            integer(block, 0x80, 7, index);
+            return;
         }
         let oldest = self.table.iter().rposition(|entry| entry.0 == name).map_or(0, |age| 62 + age);
         let index = [0, usize::from(is_authority), oldest][self.rng.usize(..3)];
@@ -192,7 +199,7 @@ async fn a_connection_with_valid_authorities_is_not_changed() {
             let authority = VALID[client.rng.usize(..4)];
             client.request(stream, authority.as_bytes());
         }
-        // The end can be anywhere.
+        // The connection can end at any byte.
         let sent = &client.sent[..client.rng.usize(..=client.sent.len())];
         assert!(repaired(sent, &mut client.rng).await == sent, "seed {seed}");
     }
@@ -227,7 +234,9 @@ fn an_endless_header_block_is_not_kept() {
         let mut client = RandomClient::new(0);
         let payload = vec![0x83; payload_bytes];
         client.frame(HEADERS, 0, 1, &payload);
-        (0..9).for_each(|_| client.frame(CONTINUATION, 0, 1, &payload));
+        for _ in 0..9 {
+            client.frame(CONTINUATION, 0, 1, &payload);
+        }
         let mut repair = AuthorityRepair::new(());
         for piece in client.sent.chunks(1_000) {
             repair.receive(piece);

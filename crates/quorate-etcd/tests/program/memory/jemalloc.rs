@@ -19,6 +19,8 @@ impl MeasuredMember {
         self.wait_for_resident(data * 3 / 2 + 32).await;
     }
 
+    /// Fails unless the resident memory falls to `limit` MiB within a minute.
+    ///
     /// The code of the program does not count, because it is much larger without optimization.
     async fn wait_for_resident(&self, limit: usize) {
         let deadline = Instant::now() + PATIENCE;
@@ -73,7 +75,8 @@ async fn concurrent_ranges_and_transactions_share_a_budget() {
     let read = async |number: usize| {
         let mut client = kv_client(connect(&member.address));
         if number.is_multiple_of(2) {
-            return assert_eq!(client.range(all_keys()).await.unwrap().get_ref().kvs.len(), DATA);
+            assert_eq!(client.range(all_keys()).await.unwrap().get_ref().kvs.len(), DATA);
+            return;
         }
         let range = pb::RequestOp { request: Some(request_op::Request::RequestRange(all_keys())) };
         let txn = pb::TxnRequest { success: vec![range], ..pb::TxnRequest::default() };

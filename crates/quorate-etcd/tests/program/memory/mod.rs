@@ -83,7 +83,7 @@ async fn a_connection_that_does_not_read_its_response_is_closed() {
     // This response gets the budget when the first connection is closed.
     let alone = start_range(&member.address).await;
     assert!(delaying.message().await.is_err());
-    // Only the memory shows when a connection that delays no other one is closed.
+    // `alone` delays no other response, so only the falling memory shows that it was closed.
     #[cfg(feature = "jemalloc")]
     {
         member.wait_for_limit(DATA).await;

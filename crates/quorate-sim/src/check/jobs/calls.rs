@@ -1,6 +1,7 @@
 //! What producers and consumers have requested and observed, compared with the model.
 //!
-//! Each job has a unique value. All times are true times, at which the call began.
+//! Each job has a unique value. All times are on the simulation's clock, which is read when a call
+//! begins.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +15,8 @@ use crate::checker::CheckOutcome;
 use crate::coverage::RarePath;
 use quorate::{LeaseId, Revision};
 
-/// The keys, in the scope of a queue, to which a consumer writes its token: with the ack, and
-/// through the fenced handle.
+/// The keys, in the scope of a queue, to which a consumer writes its token. The consumer writes the
+/// result together with the ack, and the progress through the fenced handle.
 pub const RESULT_KEY: &str = "result";
 pub const PROGRESS_KEY: &str = "progress";
 
@@ -60,11 +61,12 @@ pub struct DeliveredJob {
 /// What a consumer has done with a claim.
 #[derive(Debug, Default)]
 struct ConsumerCalls {
-    /// The endings that it has requested, each with the earliest time of the next delivery.
+    /// The endings that the consumer has requested, each with the earliest time of the next
+    /// delivery.
     requested: Vec<(ClaimEnding, Duration)>,
-    /// Whether it has left the ack to its worker, which writes no result.
+    /// Whether the consumer has left the ack to its worker, which writes no result.
     has_no_result: bool,
-    /// Whether its ack has failed without an effect.
+    /// Whether the consumer's ack has failed without an effect.
     is_ack_refused: bool,
 }
 
@@ -89,8 +91,10 @@ impl JobCalls {
         now: Duration,
     ) -> Result<(LeaseId, Revision), String> {
         let found = find_claim(jobs, job.token).filter(|(history, claim)| {
-            (&history.name, &history.value) == (&job.name, &job.value)
-                && (history.priority, u32::from(claim.attempts) + 1) == (job.priority, job.attempt)
+            history.name == job.name
+                && history.value == job.value
+                && history.priority == job.priority
+                && u32::from(claim.attempts) + 1 == job.attempt
         });
         let (Some((history, claim)), Some(enqueue)) = (found, self.enqueues.get(&job.value)) else {
             return Err(format!("job invariant 3: {job:?} was delivered, but not claimed"));
@@ -98,8 +102,9 @@ impl JobCalls {
         if self.deliveries.insert(job.token, ConsumerCalls::default()).is_some() {
             return Err(format!("job invariant 4: {job:?} was delivered twice"));
         }
-        let earlier = history.claims.iter().filter(|it| it.token < job.token);
-        let waits = earlier.filter_map(|it| self.requested(it)).chain([enqueue.not_before]);
+
+        let earlier = history.claims.iter().filter(|claim| claim.token < job.token);
+        let waits = earlier.filter_map(|claim| self.requested(claim)).chain([enqueue.not_before]);
         if let Some(due) = waits.max().filter(|due| now < *due && !history.was_retried) {
             return Err(format!("job invariant 5: {job:?} was delivered {:?} early", due - now));
         }
@@ -134,7 +139,8 @@ impl JobCalls {
     pub fn check_end(&self, jobs: &ReferenceJobs, model: &Model) -> Result<Vec<RarePath>, String> {
         let mut paths = Vec::new();
         for (value, call) in &self.enqueues {
-            let found: Vec<_> = jobs.histories().filter(|(_, it)| it.value == value).collect();
+            let found: Vec<_> =
+                jobs.histories().filter(|(_, history)| history.value == value).collect();
             let is_correct = match (&call.outcome, &found[..]) {
                 (EnqueueOutcome::Unknown | EnqueueOutcome::NotAdded, []) => continue,
                 (EnqueueOutcome::Unknown, [_]) => true,
@@ -146,17 +152,21 @@ impl JobCalls {
             if !is_correct || found[0].1.name.queue != call.queue {
                 return Err(format!("job invariant 3: {value:?} has {call:?}, but is {found:?}"));
             }
+
             let history = found[0].1;
             for claim in &history.claims {
                 self.check_claim(model, history, claim)?;
                 paths.extend(self.rare_path(history, claim));
             }
-            paths.extend((history.claims.len() > 1).then_some(RarePath::ClaimedAgain));
+            if history.claims.len() > 1 {
+                paths.push(RarePath::ClaimedAgain);
+            }
         }
         Ok(paths)
     }
 
-    /// Checks a run in which all disks were intact.
+    /// Checks that no member has reported the value of a job as lost. This holds if all disks were
+    /// intact.
     pub fn check_no_value_lost(jobs: &ReferenceJobs) -> CheckOutcome {
         let is_lost = |claim: &ClaimHistory| claim.ending() == Some(ClaimEnding::ValueLost);
         match jobs.histories().find(|(_, job)| job.claims.iter().any(is_lost)) {
@@ -174,11 +184,15 @@ impl JobCalls {
             return Err(format!("job invariant 6: {claim:?} of {job:?} has cost an attempt"));
         }
         let is_acked = ending == Some(ClaimEnding::Acked);
-        if is_acked && (!was_requested || calls.is_some_and(|it| it.is_ack_refused)) {
+        if is_acked && (!was_requested || calls.is_some_and(|calls| calls.is_ack_refused)) {
             return Err(format!("job invariant 3: {claim:?} of {job:?} has {calls:?}"));
         }
-        let has_result = is_acked && calls.is_some_and(|it| !it.has_no_result);
-        let expected = Vec::from_iter(claim.end.filter(|_| has_result).map(|(_, at)| at));
+
+        let has_result = is_acked && calls.is_some_and(|calls| !calls.has_no_result);
+        let expected = match claim.end {
+            Some((_, acked_at)) if has_result => vec![acked_at],
+            _ => Vec::new(),
+        };
         let results = writes(model, job, RESULT_KEY, claim.token);
         let progress = writes(model, job, PROGRESS_KEY, claim.token);
         let is_late = |at: &Revision| claim.end.is_some_and(|(_, end)| *at >= end);
@@ -218,7 +232,7 @@ impl ClaimHistory {
 
 fn find_claim(jobs: &ReferenceJobs, token: Revision) -> Option<(&JobHistory, &ClaimHistory)> {
     let mut histories = jobs.histories().map(|(_, history)| history);
-    histories.find_map(|job| Some((job, job.claims.iter().find(|it| it.token == token)?)))
+    histories.find_map(|job| Some((job, job.claims.iter().find(|claim| claim.token == token)?)))
 }
 
 fn is_undecodable(job: &JobHistory) -> bool {
@@ -231,7 +245,8 @@ fn writes(model: &Model, job: &JobHistory, key: &str, token: Revision) -> Vec<Re
     let scope = prefix.split(|byte| *byte == 0xff).next().unwrap_or_default();
     let key = [scope, key.as_bytes()].concat();
     let token = token.to_string();
-    let own =
-        model.changes_of(&key).filter(|it| it.kv.as_ref().is_some_and(|kv| kv.value == token));
+    let own = model
+        .changes_of(&key)
+        .filter(|change| change.kv.as_ref().is_some_and(|kv| kv.value == token));
     own.map(|change| change.at.0).collect()
 }

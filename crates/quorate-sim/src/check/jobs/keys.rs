@@ -35,7 +35,9 @@ impl JobName {
     pub fn of_key(key: &[u8]) -> Option<Self> {
         let in_kind = key[reserved_prefix(key)?.len()..].strip_prefix(b"queue/")?;
         let mut parts = in_kind.splitn(3, |byte| *byte == b'/');
-        let (name, _, id) = (parts.next()?, parts.next()?, parts.next()?);
+        let name = parts.next()?;
+        let _part = parts.next()?;
+        let id = parts.next()?;
         Some(Self::new(&key[..=key.len() - in_kind.len() + name.len()], id))
     }
 
@@ -69,10 +71,11 @@ impl StoredJobs {
         Some(name)
     }
 
-    /// Returns the job that the keys describe. Fails if they contradict each other.
+    /// Returns the job that the keys describe. Fails if the keys contradict each other.
     pub(super) fn get(&self, name: &JobName) -> Result<Option<ReferenceJob>, String> {
         let get = |part| self.0.get(&name.key(part));
-        let [value, error] = ["value", "error"].map(|part| get(part).map(KeyValue::value_bytes));
+        let value = get("value").map(KeyValue::value_bytes);
+        let error = get("error").map(KeyValue::value_bytes);
         let states = STATES.into_iter().filter_map(|(part, state)| Some((state, get(part)?)));
         let (state, kv) = match states.collect::<Vec<_>>()[..] {
             [] if value.is_none() && error.is_none() => return Ok(None),
@@ -84,6 +87,7 @@ impl StoredJobs {
                 ));
             }
         };
+
         let JobRecord { order, attempts, id_window, since, until, claim } = JobRecord::of(kv);
         let token = kv.create_revision();
         let lease = kv.lease();
@@ -97,7 +101,12 @@ impl StoredJobs {
             id_window: id_window.into(),
             since,
             until: Some(until).filter(|until| *until > 0),
-            claim: claim.map(|(tag, policy)| ReferenceClaim { token, lease, tag, policy }),
+            claim: claim.map(|terms| ReferenceClaim {
+                token,
+                lease,
+                tag: terms.tag,
+                policy: terms.policy,
+            }),
         }))
     }
 }

@@ -1,8 +1,8 @@
-//! The reference model of job queues: a map of jobs, which every command searches from the start.
+//! The reference model of job queues: a map of jobs, without any index.
 //!
-//! The rules leave three things open: the jitter of a backoff, the words of a reason that the
-//! cluster gives, and how many jobs one tick or one `Clear` handles. The model checks the limits of
-//! these choices, and then adopts them.
+//! The rules leave three things open: the jitter of a backoff, the text of a failure that the
+//! cluster detects, and how many jobs one tick or one `Clear` handles. The model checks that the
+//! state machine chooses within the limits, and then adopts its choices.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,12 +56,21 @@ pub struct ReferenceClaim {
     pub policy: RetryPolicy,
 }
 
+/// The job that a claim must return.
+#[derive(Debug)]
+pub struct ExpectedClaim {
+    pub name: JobName,
+    pub job: ReferenceJob,
+    /// Whether another job is ready.
+    pub has_more: bool,
+}
+
 /// How a stored job may differ from the model after a failure.
 #[derive(Clone, Copy, Debug, Default)]
 struct OpenChoices {
     /// The deadline may be this many milliseconds earlier.
     jitter: u64,
-    /// The model has only a part of the reason.
+    /// The model knows only a part of the error text, which the stored text must contain.
     is_reason_partial: bool,
 }
 
@@ -121,14 +130,15 @@ impl ReferenceJobs {
         self.last_tick_term = term;
     }
 
-    /// Begins a command. All its spans count from the current time.
+    /// Begins a command. Its delays and time limits count from the current time.
     pub fn begin_command(&mut self) {
         self.now = self.clock;
     }
 
     /// Ends the states whose deadlines have passed, for the jobs in `handled`.
     ///
-    /// These must be the earliest ones. Returns a job that is left although it is due.
+    /// These jobs must have the earliest deadlines. Returns the first job that is due but not in
+    /// `handled`.
     pub fn pass_deadlines(
         &mut self,
         handled: &BTreeSet<JobName>,
@@ -139,6 +149,7 @@ impl ReferenceJobs {
         let due = due.map(|(until, name)| (until, name.clone()));
         let (handled, left): (Vec<_>, Vec<_>) = due.partition(|(_, name)| handled.contains(name));
         let first_left = left.into_iter().min();
+
         for (until, name) in handled {
             if let Some((_, skipped)) = first_left.as_ref().filter(|(first, _)| *first < until) {
                 return Err(format!("job invariant 1: {name:?} has overtaken {skipped:?}"));
@@ -168,29 +179,36 @@ impl ReferenceJobs {
     /// Returns why the commands of one write must be rejected, on the state before that write.
     pub fn find_rejection(&self, commands: &[&JobCommand]) -> Option<Rejection> {
         let mut added: Vec<JobName> = Vec::new();
-        commands.iter().find_map(|command| {
+        for command in commands {
             let queue = &command.queue;
             match &command.change {
                 JobChange::Enqueue(NewJob { id, max_len, .. }) => {
                     let name = JobName::new(queue, id);
                     if !id.is_empty() && (self.jobs.contains_key(&name) || added.contains(&name)) {
-                        return None;
+                        continue;
                     }
                     let counts = |state| !matches!(state, JobState::Dead | JobState::Done);
                     let len = self.of_queue(queue).filter(|(_, job)| counts(job.state)).count();
-                    let len = (len + added.iter().filter(|it| it.queue == queue).count()) as u64;
+                    let len =
+                        (len + added.iter().filter(|name| name.queue == queue).count()) as u64;
                     added.push(name);
-                    let limit = max_len.filter(|limit| len >= *limit)?;
-                    Some(Rejection::QueueFull { len, limit })
+                    if let Some(limit) = *max_len
+                        && len >= limit
+                    {
+                        return Some(Rejection::QueueFull { len, limit });
+                    }
                 }
                 JobChange::Ack(claim)
                 | JobChange::Fail { claim, .. }
-                | JobChange::Extend { claim, .. } => {
-                    self.held(queue, claim).is_none().then_some(Rejection::FenceLost(claim.token))
+                | JobChange::Extend { claim, .. }
+                    if self.held(queue, claim).is_none() =>
+                {
+                    return Some(Rejection::FenceLost(claim.token));
                 }
-                _ => None,
+                _ => {}
             }
-        })
+        }
+        None
     }
 
     /// Executes a command that is not rejected. Returns whether it changes anything.
@@ -223,34 +241,35 @@ impl ReferenceJobs {
             }
             JobChange::Clear => {
                 let all: Vec<_> = self.of_queue(queue).map(|(name, _)| name.clone()).collect();
-                // It must remove at least one job.
+                // `Clear` must remove at least one job. If the state machine has removed none, the
+                // model removes all, so that the comparison fails.
                 let is_cleared = |name: &JobName| handled.is_empty() || handled.contains(name);
                 all.into_iter().filter(is_cleared).collect()
             }
         };
-        names.iter().for_each(|name| self.change(name, &command.change, at));
+
+        for name in &names {
+            self.change(name, &command.change, at);
+        }
         !names.is_empty()
     }
 
-    /// Claims the first ready job. Returns it, and whether another job is ready.
-    pub fn claim(
-        &mut self,
-        command: &ClaimCommand,
-        token: Revision,
-    ) -> Option<(JobName, ReferenceJob, bool)> {
+    /// Claims the first ready job, if there is one.
+    pub fn claim(&mut self, command: &ClaimCommand, token: Revision) -> Option<ExpectedClaim> {
         let ClaimCommand { ref queue, lease, tag, time_limit, policy } = *command;
         let mut ready: Vec<_> =
             self.of_queue(queue).filter(|(_, job)| job.state == JobState::Ready).collect();
         ready.sort_by_key(|(_, job)| (job.priority, job.enqueued));
         let name = ready.first()?.0.clone();
         let has_more = ready.len() > 1;
+
         let job = self.enter(&name, JobState::Claimed, time_limit);
         job.claim = Some(ReferenceClaim { token, lease, tag, policy });
         let job = job.clone();
         if let Some(history) = self.histories.get_mut(&job.enqueued) {
             history.claims.push(ClaimHistory { token, lease, attempts: job.attempts, end: None });
         }
-        Some((name, job, has_more))
+        Some(ExpectedClaim { name, job, has_more })
     }
 
     fn enqueue(&mut self, queue: &[u8], new: &NewJob, enqueued: EnqueuePosition) -> bool {
@@ -264,6 +283,7 @@ impl ReferenceJobs {
         if self.jobs.contains_key(&name) {
             return false;
         }
+
         let job = ReferenceJob {
             state: JobState::Ready,
             value: Some(new.value.clone()),
@@ -278,9 +298,13 @@ impl ReferenceJobs {
         };
         self.jobs.insert(name.clone(), job);
         self.wait(&name, new.delay);
-        let value = new.value.clone();
-        let claims = Vec::new();
-        let history = JobHistory { name, value, priority, claims, was_retried: false };
+        let history = JobHistory {
+            name,
+            value: new.value.clone(),
+            priority,
+            claims: Vec::new(),
+            was_retried: false,
+        };
         self.histories.insert(enqueued, history);
         true
     }
@@ -325,7 +349,9 @@ impl ReferenceJobs {
                     job.error = None;
                 }
                 let enqueued = job.enqueued;
-                self.histories.entry(enqueued).and_modify(|it| it.was_retried = true);
+                if let Some(history) = self.histories.get_mut(&enqueued) {
+                    history.was_retried = true;
+                }
                 self.wait(name, 0);
             }
         }
@@ -356,6 +382,7 @@ impl ReferenceJobs {
         let job = self.edit(name);
         job.attempts += 1;
         job.error = Some(reason);
+
         let max = u64::from(policy.max_backoff);
         let first = u64::from(policy.first_backoff).min(max);
         let backoff = (1..job.attempts).fold(first, |backoff, _| (2 * backoff).min(max));
@@ -366,6 +393,7 @@ impl ReferenceJobs {
             self.wait(name, backoff);
             backoff / 2
         };
+
         let is_reason_partial = !matches!(ending, ClaimEnding::Failed | ClaimEnding::ValueLost);
         self.changed.insert(name.clone(), OpenChoices { jitter, is_reason_partial });
     }
@@ -379,7 +407,9 @@ impl ReferenceJobs {
         let job = self.edit(name);
         let claim = job.claim.take()?;
         let enqueued = job.enqueued;
-        if let Some(last) = self.histories.get_mut(&enqueued).and_then(|it| it.claims.last_mut()) {
+        if let Some(last) =
+            self.histories.get_mut(&enqueued).and_then(|history| history.claims.last_mut())
+        {
             last.end = Some((ending, at));
         }
         Some(claim)
@@ -404,6 +434,7 @@ impl ReferenceJobs {
         self.jobs.remove(name);
     }
 
+    /// Returns a job, and marks it for the next comparison.
     fn edit(&mut self, name: &JobName) -> &mut ReferenceJob {
         self.changed.entry(name.clone()).or_default();
         self.jobs.get_mut(name).expect("the caller has found the job")
@@ -433,7 +464,7 @@ impl ReferenceJobs {
 
     // ---- getters
 
-    /// Returns whether the clock contains the time before the commands of this term.
+    /// Returns whether a tick of `term` or a later term has advanced the clock.
     pub fn has_ticked_in(&self, term: Term) -> bool {
         self.last_tick_term >= term
     }
@@ -456,6 +487,7 @@ impl ReferenceJobs {
         self.histories.iter().map(|(enqueued, history)| (*enqueued, history))
     }
 
+    /// Returns the job of `claim`, if that claim is still valid.
     fn held(&self, queue: &[u8], claim: &ClaimRef) -> Option<JobName> {
         let name = JobName::new(queue, &claim.id);
         let current = self.jobs.get(&name)?.claim?;
@@ -464,7 +496,7 @@ impl ReferenceJobs {
 
     fn find_claims(&self, matches: impl Fn(&JobName, &ReferenceClaim) -> bool) -> Vec<JobName> {
         let all = self.jobs.iter();
-        let found = all.filter(|(name, job)| job.claim.is_some_and(|it| matches(name, &it)));
+        let found = all.filter(|(name, job)| job.claim.is_some_and(|claim| matches(name, &claim)));
         found.map(|(name, _)| name.clone()).collect()
     }
 }

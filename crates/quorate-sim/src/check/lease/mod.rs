@@ -32,7 +32,7 @@ pub struct Leases {
     unreliable_clocks: bool,
     leases: BTreeMap<LeaseId, LeaseRecord>,
     claims: Vec<LeaseClaim>,
-    /// The leases that may end as soon as their process stops.
+    /// The leases that may end as soon as their process stops, each with that process.
     tied: BTreeMap<LeaseId, NodeId>,
     /// See [`expired_in_later_term`](Self::expired_in_later_term).
     expired_in_later_term: usize,
@@ -122,11 +122,12 @@ impl Leases {
     /// Records a lease that was granted at or before the log index `from`. The lease replaces an
     /// ended lease with the same id.
     pub fn begin(&mut self, lease: LeaseId, ttl: Duration, from: Index, term: Term) {
-        if self.leases.get(&lease).is_none_or(|it| it.ended.is_some()) {
+        if self.leases.get(&lease).is_none_or(|record| record.ended.is_some()) {
             self.claims.retain(|claim| claim.lease != lease);
             let record = LeaseRecord { ttl, from, term, revoked: false, ended: None };
             self.leases.insert(lease, record);
-            // The lease may have ended while its grant was on the way to a client.
+            // Check every member again, because the lease may have ended while its grant was on the
+            // way to a client.
             self.applied.clear();
         }
     }
@@ -140,7 +141,7 @@ impl Leases {
 
     /// Records that a client may revoke the lease from now on.
     pub fn record_revoke(&mut self, lease: LeaseId) {
-        if let Some(record) = self.leases.get_mut(&lease).filter(|it| it.ended.is_none()) {
+        if let Some(record) = self.leases.get_mut(&lease).filter(|record| record.ended.is_none()) {
             record.revoked = true;
         }
     }
@@ -198,12 +199,13 @@ impl Leases {
         clocks: impl Fn() -> (Instant, BTreeMap<NodeId, Instant>),
     ) -> CheckOutcome {
         if self.applied.insert(node, applied) != Some(applied) {
-            let running = self.leases.iter_mut().filter(|(_, it)| it.ended.is_none());
+            let running = self.leases.iter_mut().filter(|(_, record)| record.ended.is_none());
             for (lease, record) in running {
                 if record.from <= applied && !exists(*lease) {
                     let (true_time, clocks) = clocks();
-                    self.expired_in_later_term +=
-                        usize::from(!record.revoked && record.term < term);
+                    if !record.revoked && record.term < term {
+                        self.expired_in_later_term += 1;
+                    }
                     record.ended = Some(LeaseEnd { by: node, true_time, clocks });
                 }
             }
@@ -213,7 +215,9 @@ impl Leases {
 
     /// Compares all deadlines with the ends of their leases.
     fn check_deadlines(&mut self) -> CheckOutcome {
-        self.claims.iter_mut().for_each(LeaseClaim::record_deadline);
+        for claim in &mut self.claims {
+            claim.record_deadline();
+        }
         for claim in &self.claims {
             let Some(record) = self.leases.get(&claim.lease) else { continue };
             let Some(ended) = &record.ended else { continue };
@@ -236,10 +240,12 @@ impl Leases {
                 ));
             }
         }
+
         // Keep only the claims whose result can still change.
         let leases = &self.leases;
-        let may_change = |it: &LeaseClaim| {
-            it.managed.is_some() || leases.get(&it.lease).is_some_and(|lease| lease.ended.is_none())
+        let may_change = |claim: &LeaseClaim| {
+            claim.managed.is_some()
+                || leases.get(&claim.lease).is_some_and(|lease| lease.ended.is_none())
         };
         self.claims.retain(may_change);
         Ok(())

@@ -13,7 +13,7 @@ impl LogChecker {
             return Err(format!("member {node} commits entry {commit}, but does not have it"));
         };
         let entry = LogPosition { index: commit, term };
-        if self.has_quorum(node, view, &|_, it| it.log.contains(entry)) {
+        if self.has_quorum(node, view, &|_, disk| disk.log.contains(entry)) {
             return Ok(());
         }
         let disks = self.describe_disks(view.conf, |disk| {
@@ -55,7 +55,7 @@ impl LogChecker {
     ) -> bool {
         let counts = |id| self.disks_of(id).any(|disk| predicate(id, disk));
         let before = self.members.get(&node).map(|member| &member.conf);
-        // `ConfState::is_quorum` is part of what this checks, so it is not used here.
+        // Count the majority here, so that the checker also finds a bug in `ConfState::is_quorum`.
         let is_majority =
             |ids: &[NodeId]| ids.iter().filter(|id| counts(**id)).count() * 2 > ids.len();
         std::iter::once(view.conf).chain(before).any(|conf| {

@@ -15,7 +15,8 @@ impl MembersChecker {
         if !view.conf.is_voter(id) && !core.inspector().active_conf().is_voter(id) {
             return Err(format!("invariant 8: member {id} leads, but is not a voter"));
         }
-        let is_change = |it: &&Entry| it.kind == EntryKind::ConfChange && it.term == view.log.term;
+        let is_change =
+            |entry: &&Entry| entry.kind == EntryKind::ConfChange && entry.term == view.log.term;
         let mut new = view.log.entries.iter_from(last.index.next().get()).filter(is_change);
         new.try_for_each(|entry| self.check_proposal(core, entry))
     }
@@ -35,6 +36,7 @@ impl MembersChecker {
         if view.term(view.log.commit) != Some(view.log.term) {
             return Err(format!("invariant 1: change {index} precedes the first commit of a term"));
         }
+
         let Some(pending) = core.machine().members().pending() else {
             return Err(format!("invariant 1: change {index} has no request"));
         };
@@ -42,8 +44,11 @@ impl MembersChecker {
         if !voters.contains(&id) {
             return Err(format!("invariant 8: member {id} proposes to leave while it leads"));
         }
+
         let has_request = |id: &&NodeId| self.synced.get(*id) >= Some(&pending.requested_at);
-        if let Some(new) = voters.iter().find(|it| !view.conf.is_voter(**it) && !has_request(it)) {
+        if let Some(new) =
+            voters.iter().find(|voter| !view.conf.is_voter(**voter) && !has_request(voter))
+        {
             return Err(format!("invariant 2: change {index} promotes {new}, which lacks entries"));
         }
         if voters.iter().filter(has_request).count() <= voters.len() / 2 {
@@ -74,6 +79,7 @@ impl MembersChecker {
                 "invariant 3: the old and the new configuration may have disjoint quorums",
             );
         }
+
         let change = self.members.pending().map(|pending| &pending.change);
         if matches!(change, Some(MemberChange::Evict { .. }))
             && (dropped > 0 || !self.has_autopilot)
@@ -83,6 +89,7 @@ impl MembersChecker {
         if change.is_some_and(|change| !self.is_allowed_count(change, new.voters.len())) {
             return fail("invariant 18: the autopilot chooses a wrong number of voters");
         }
+
         for id in added {
             if !old.learners.contains(id) {
                 return fail("invariant 2: a new voter was not a learner");
@@ -90,23 +97,28 @@ impl MembersChecker {
             // A sole voter is exempt: it must stay until it has transferred its leadership to its
             // replacement.
             let replaced = self.members.get(*id).and_then(|member| member.replaces);
-            if replaced.is_some_and(|it| new.voters.contains(&it) && old.voters != [it]) {
+            if replaced.is_some_and(|predecessor| {
+                new.voters.contains(&predecessor) && old.voters != [predecessor]
+            }) {
                 return fail("invariant 3: a replacement votes together with the old member");
             }
         }
         Ok(())
     }
 
+    /// Returns whether `change` may leave the cluster with `new` voters (invariant 18).
     fn is_allowed_count(&self, change: &MemberChange, new: usize) -> bool {
         let MemberChange::MoveVotes { promoted, demoted, .. } = change else { return true };
         let old = self.conf.voters.len();
         let target = self.members.target_voters();
-        let replaces = |id: &NodeId| self.members.get(*id).is_some_and(|it| it.replaces.is_some());
+        let replaces =
+            |id: &NodeId| self.members.get(*id).is_some_and(|member| member.replaces.is_some());
         let is_exchange = promoted.len() == demoted.len() || promoted.iter().any(replaces);
-        // The only voter and its successor vote together for a moment.
+        // When a sole voter is replaced, the cluster briefly has two voters: the old and the new
+        // one.
         let is_sole_exchange = is_exchange && old.min(new) == 1 && old.max(new) == 2;
         let grows = (old..target).contains(&new) && new % 2 == 1;
-        let is_chosen = self.has_autopilot && self.members.is_open();
-        !is_chosen || [old, target].contains(&new) || grows || is_sole_exchange
+        let is_by_autopilot = self.has_autopilot && self.members.is_open();
+        !is_by_autopilot || [old, target].contains(&new) || grows || is_sole_exchange
     }
 }

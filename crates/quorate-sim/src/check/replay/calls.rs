@@ -44,6 +44,7 @@ impl Replay {
     pub fn check_response(&mut self, call: &RecordedCall) -> CheckOutcome {
         let Some(response) = call.response() else { return Ok(()) };
         self.clients.check_access(call)?;
+
         let mut shown = StateVersion::default();
         match response {
             CallResponse::Failed { outcome: WriteOutcome::NotApplied, error } => match error {
@@ -56,12 +57,14 @@ impl Replay {
             CallResponse::Failed { .. } => return Ok(()),
             response => shown.revision = response.revision().unwrap_or_default(),
         }
-        if call.op.is_read() {
+
+        let checked = if call.op.is_read() {
             self.check_read(call, response, shown)
         } else {
             self.confirm_write(call, response)
-        }
-        .map_err(|message| format!("{message}: {call}"))?;
+        };
+        checked.map_err(|message| format!("{message}: {call}"))?;
+
         if let (Operation::Compact { revision }, Some(_)) = (&call.op, response.revision()) {
             shown.compacted = *revision;
         }
@@ -101,6 +104,7 @@ impl Replay {
             if is_serializable { StateVersion::default() } else { start.acknowledged };
         let minimum = start.member.max(acknowledged);
         let requested = call.op.requested(Some(response));
+
         let is_old = match response {
             CallResponse::Failed { error: CallError::Compacted(at), .. } => {
                 let is_wrong = requested.iter().all(|requested| requested >= at);
@@ -121,7 +125,8 @@ impl Replay {
             }
         };
         if is_old {
-            let own = self.clients.get(call.member).map_or("LIN-4", |_| "client invariant 2");
+            let is_client = self.clients.get(call.member).is_some();
+            let own = if is_client { "client invariant 2" } else { "LIN-4" };
             let rule = if shown.revision < start.member.revision { own } else { "INV-1" };
             return Err(format!(
                 "{rule}: a read returns an old state, expected at least {minimum:?}"
@@ -130,6 +135,7 @@ impl Replay {
         if shown.revision > self.model.revision() {
             return Err("INV-3: a read returns a revision that does not exist".to_owned());
         }
+
         let expected = self.model.read(&call.op, shown.revision);
         if response.revision().is_none() || *response == expected {
             return Ok(());

@@ -1,11 +1,11 @@
-//! Checks the writes and the access of clients that are no members. An error names an invariant:
+//! Checks the writes and the access of clients that are not members. An error names an invariant:
 //!
 //! 1. A stamp takes effect at most once, through all members and after the eviction of its origin.
-//!    It takes no effect after its client has given it up.
+//!    A stamp has no effect after its client has stopped waiting for the response.
 //! 2. The revisions that a client sees never fall.
 //! 3. The guarantees of leases and guards hold on the client's own clock (`lease/`, `lock.rs`).
 //! 4. No request reads or changes anything outside of its access, or uses the origin of another
-//!    name. A client that never reads takes bounded memory, and delays no other.
+//!    name. A client that never reads takes bounded memory, and delays no other client.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,12 +69,16 @@ impl ReplayedClients {
     }
 
     pub fn on_ended(&mut self, id: NodeId) {
-        self.processes.entry(id).and_modify(|client| client.is_up = false);
+        if let Some(client) = self.processes.get_mut(&id) {
+            client.is_up = false;
+        }
     }
 
     /// Records that a process has returned a revision, if it is a client.
     pub fn on_seen(&mut self, id: NodeId, revision: Revision) {
-        self.processes.entry(id).and_modify(|client| client.seen = client.seen.max(revision));
+        if let Some(client) = self.processes.get_mut(&id) {
+            client.seen = client.seen.max(revision);
+        }
     }
 
     pub fn get(&self, id: NodeId) -> Option<&ReplayedClient> {
@@ -82,15 +86,15 @@ impl ReplayedClients {
     }
 
     pub fn id_of(&self, name: &[u8]) -> Option<NodeId> {
-        self.processes.iter().find(|(_, it)| it.name.as_bytes() == name).map(|(id, _)| *id)
+        self.processes.iter().find(|(_, client)| client.name.as_bytes() == name).map(|(id, _)| *id)
     }
 
-    /// Returns the newest origin of a client that is no guest.
+    /// Returns the newest origin of a client that is not a guest.
     pub fn foreign_origin(&self) -> Option<Index> {
-        self.origins.iter().rfind(|(_, it)| !is_guest(&it.name)).map(|(id, _)| *id)
+        self.origins.iter().rfind(|(_, origin)| !is_guest(&origin.name)).map(|(id, _)| *id)
     }
 
-    /// Checks a proposal that the window of its member has accepted.
+    /// Checks a proposal that the dedup window of its member has accepted.
     pub(super) fn check_proposal(
         &mut self,
         command: &Command,
@@ -120,10 +124,12 @@ impl ReplayedClients {
             NotMember(_) | IncarnationMismatch { .. } | BootRepeated(_),
         ) = response
         {
-            // The proposing member was rejected, so the client can still use another one.
+            // The proposing member was rejected, so the client can still send the stamp through
+            // another member.
             return Ok(());
         }
-        let origin = self.origins.get_mut(&stamp.origin).filter(|it| it.name == stamp.name);
+
+        let origin = self.origins.get_mut(&stamp.origin).filter(|origin| origin.name == stamp.name);
         let origin = match (response, origin) {
             (CommandResponse::Rejected(Rejection::OriginUnknown), Some(_)) => {
                 self.paths.push(RarePath::OriginEvicted);
@@ -138,6 +144,7 @@ impl ReplayedClients {
             (_, None) => return Err(format!("client invariant 4: {stamp:?} has a foreign origin")),
             (_, Some(origin)) => origin,
         };
+
         origin.watermark = origin.watermark.max(stamp.watermark);
         let is_first = origin.executed.insert(stamp.sequence);
         let wrong = match response {
@@ -163,7 +170,7 @@ impl ReplayedClients {
             }
             response => response.is_some(),
         };
-        let by_guest = self.get(call.member).is_some_and(|it| is_guest(it.name.as_bytes()));
+        let by_guest = self.get(call.member).is_some_and(|client| is_guest(client.name.as_bytes()));
         if by_guest && reveals && is_forbidden(&call.op) {
             return Err(format!("client invariant 4: a guest has left its access: {call}"));
         }
@@ -187,7 +194,7 @@ fn is_guest(name: &[u8]) -> bool {
 }
 
 fn is_forbidden_command(command: &Command) -> bool {
-    // Whose lease it is depends on the state, so these commands reach the log.
+    // Only the state machine knows who owns a lease, so these commands may reach the log.
     let is_about_lease = matches!(command, Command::Revoke { .. } | Command::Renew { .. });
     !is_about_lease && Operation::of_command(command.clone()).is_none_or(|op| is_forbidden(&op))
 }

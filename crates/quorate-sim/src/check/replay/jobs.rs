@@ -1,15 +1,15 @@
 //! Replays the entries that change jobs: invariants 1 and 2 of `check/jobs/mod.rs`.
 //!
 //! The model of the store executes the part of an entry that concerns other keys, and the model of
-//! the queues executes the rest. The order of the changes within their revision is no rule. So
-//! after the comparison, the model of the store adopts the revision from the state machine.
+//! the queues executes the rest. No rule specifies the order of the changes within their revision.
+//! So after the comparison, the model of the store adopts the revision from the state machine.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use super::Replay;
-use crate::check::jobs::{JobName, ReferenceJobs, is_enqueue, is_queue_key};
+use crate::check::jobs::{ExpectedClaim, JobName, ReferenceJobs, is_enqueue, is_queue_key};
 use crate::check::model::Change;
 use crate::checker::CheckOutcome;
 use crate::history::{CallResponse, Operation};
@@ -27,8 +27,12 @@ impl Replay {
     pub(super) fn initialize_jobs(&mut self, machine: &StateMachine) -> CheckOutcome {
         let snapshot = machine.snapshot();
         let clock = machine.leases().clock();
-        let names = snapshot.records().flatten().filter_map(|it| self.stored_jobs.apply(&it));
-        let names = names.collect();
+        let mut names = BTreeSet::new();
+        for record in snapshot.records().flatten() {
+            if let Some(name) = self.stored_jobs.apply(&record) {
+                names.insert(name);
+            }
+        }
         self.jobs =
             ReferenceJobs::of_state(&self.stored_jobs, names, clock.now, clock.last_tick_term)?;
         Ok(())
@@ -59,17 +63,22 @@ impl Replay {
     /// Ends the expired leases, and then the states of the jobs whose deadlines have passed.
     pub(super) fn execute_tick(&mut self, expired: &[LeaseId]) -> CheckOutcome {
         let first = self.model.revision().next();
-        expired.iter().try_for_each(|lease| self.end_lease(*lease, true))?;
+        for lease in expired {
+            self.end_lease(*lease, true)?;
+        }
         if self.is_unfinished() {
             return Ok(());
         }
         let at = self.model.revision().next();
         let left = self.jobs.pass_deadlines(&self.written_jobs(at), at)?;
         self.adopt_revision(at)?;
-        match left.filter(|_| self.model.between(first..=at).len() < self.limits.max_changes) {
-            Some(name) => Err(format!("job invariant 1: a tick leaves {name:?}, which is due")),
-            None => Ok(()),
+        // A tick may leave due jobs only if it has reached the limit of changes for one entry.
+        if let Some(name) = left
+            && self.model.between(first..=at).len() < self.limits.max_changes
+        {
+            return Err(format!("job invariant 1: a tick leaves {name:?}, which is due"));
         }
+        Ok(())
     }
 
     pub(super) fn end_lease(&mut self, lease: LeaseId, has_expired: bool) -> CheckOutcome {
@@ -123,11 +132,12 @@ impl Replay {
         let has_lease = self.model.has_lease(command.lease);
         match (actual, self.jobs.claim(command, at)) {
             (None, None) => has_lease && revision.next() == at,
-            (Some(actual), Some((name, job, has_more))) => {
+            (Some(actual), Some(ExpectedClaim { name, job, has_more })) => {
                 (has_lease && *revision == at)
                     && JobName::of_key(actual.value.key()) == Some(name)
                     && Some(actual.value.value_bytes()) == job.value
-                    && (actual.priority, actual.attempts) == (job.priority, job.attempts)
+                    && actual.priority == job.priority
+                    && actual.attempts == job.attempts
                     && actual.has_more == has_more
             }
             _ => false,
@@ -141,27 +151,40 @@ impl Replay {
         actual: &[JobOutcome],
         at: Revision,
     ) -> bool {
+        if commands.len() != actual.len() {
+            return false;
+        }
         let written = self.written_jobs(at);
         let mut position = 0;
-        let is_correct = |(command, actual): (&&JobCommand, &JobOutcome)| {
-            let own = position;
+        for (command, actual) in commands.iter().zip(actual) {
             let has_changed = self.jobs.execute(command, (at, position), &written);
+            let is_correct = actual.position == position
+                && actual.has_changed == has_changed
+                && (actual.revision == at || (!has_changed && actual.revision.next() == at));
+            if !is_correct {
+                return false;
+            }
             position += u16::from(is_enqueue(command));
-            (actual.position, actual.has_changed) == (own, has_changed)
-                && (actual.revision == at || (!has_changed && actual.revision.next() == at))
-        };
-        commands.len() == actual.len() && commands.iter().zip(actual).all(is_correct)
+        }
+        true
     }
 
-    /// Compares a revision with both models and adopts it, if it has changed jobs or should have.
+    /// Compares a revision with both models, and copies its changes to the model of the store.
+    ///
+    /// Does nothing if neither the state machine nor the model has changed a job in this revision.
     fn adopt_revision(&mut self, at: Revision) -> CheckOutcome {
         let records = self.records_at(at);
-        let written: BTreeSet<_> =
-            records.iter().filter_map(|record| self.stored_jobs.apply(record)).collect();
+        let mut written = BTreeSet::new();
+        for record in &records {
+            if let Some(name) = self.stored_jobs.apply(record) {
+                written.insert(name);
+            }
+        }
         if written.is_empty() && !self.jobs.has_changed() {
             return Ok(());
         }
         self.jobs.compare(&self.stored_jobs, written)?;
+
         let actual: Vec<Change> = records.iter().map(Change::from).collect();
         let expected = self.model.replace_revision(at, actual.clone());
         let [actual, expected] = [actual, expected].map(|changes| {
@@ -181,10 +204,12 @@ impl Replay {
 
     fn records_at(&self, at: Revision) -> Vec<Record> {
         let mut records = Vec::new();
-        if let Some(machine) = self.machine.as_ref().filter(|it| at <= it.mvcc().revision()) {
+        if let Some(machine) =
+            self.machine.as_ref().filter(|machine| at <= machine.mvcc().revision())
+        {
             // After an error, the changes are missing, which the comparison detects.
             let add = |record: &Record| records.push(record.clone());
-            machine.reader().replay((at, 0), usize::MAX, add).ok();
+            let _ = machine.reader().replay((at, 0), usize::MAX, add);
         }
         records.retain(|record| record.position().0 == at);
         records
@@ -206,9 +231,10 @@ impl Replay {
     }
 
     pub(super) fn check_rebuilt_index(&self) -> CheckOutcome {
-        let Some(machine) = self.machine.as_ref().filter(|_| !self.jobs.is_empty()) else {
+        let Some(machine) = &self.machine else { return Ok(()) };
+        if self.jobs.is_empty() {
             return Ok(());
-        };
+        }
         let snapshot = machine.snapshot();
         let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata());
         self.check_job_index(&restored.map_err(|error| error.to_string())?, "a restored state")
@@ -237,7 +263,7 @@ fn concerns_jobs(rejection: &Rejection, commands: &[&JobCommand]) -> bool {
         _ => false,
     };
     match rejection {
-        Rejection::FenceLost(token) => commands.iter().any(|it| has_token(it, *token)),
+        Rejection::FenceLost(token) => commands.iter().any(|command| has_token(command, *token)),
         other => matches!(other, Rejection::QueueFull { .. }),
     }
 }

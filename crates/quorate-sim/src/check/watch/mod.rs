@@ -54,7 +54,8 @@ impl WatcherSpec {
     }
 
     fn selects_event(&self, key: &[u8], is_put: bool) -> bool {
-        self.covers(key) && !if is_put { self.no_puts } else { self.no_deletes }
+        let is_excluded = if is_put { self.no_puts } else { self.no_deletes };
+        self.covers(key) && !is_excluded
     }
 
     fn selects_change(&self, change: &Change) -> bool {
@@ -81,9 +82,7 @@ impl DeliveredEvent {
         let bytes = |kv: &Kv| kv.key.len() + kv.value.len();
         bytes(&self.kv) + self.prev.as_ref().map_or(0, bytes)
     }
-}
 
-impl DeliveredEvent {
     /// Converts an event from a handle with this scope, and adds the scope to its keys.
     pub fn within(scope: &[u8], event: &Event) -> Self {
         Self {
@@ -139,6 +138,7 @@ pub struct WatcherCheck {
     next: Revision,
     /// The number of events of the revision `next` that were delivered in fragments.
     fragment_events: usize,
+    /// The position of the last delivered event.
     last: Option<Position>,
     /// The consumer has requested a progress notification.
     requested: bool,
@@ -231,6 +231,7 @@ impl WatcherCheck {
         self.check_bookmark_and_size(replay, delivered, upto, is_fragment)?;
         let due = self.expected_events(replay, upto, is_fragment);
         self.check_complete(delivered, &due, upto, is_fragment)?;
+
         if delivered.is_empty() {
             self.requested = false;
         }
@@ -276,11 +277,13 @@ impl WatcherCheck {
             let kv = &event.kv;
             return Err(format!("true (WAT-13): delivers {name} as {kv:?}, expected {change:?}"));
         }
+
         let is_create = change.kv.as_ref().is_some_and(|kv| kv.create == revision);
         if event.is_create != is_create {
             let how = if is_create { "not as" } else { "as" };
             return Err(format!("true (WAT-14): delivers {name} {how} a creation"));
         }
+
         if revision < self.first {
             let first = self.first;
             return Err(format!("resumable (WAT-2): delivers {name}, but starts at {first}"));
@@ -347,6 +350,7 @@ impl WatcherCheck {
                  at revision {member_revision}"
             ));
         }
+
         if is_fragment && (self.options.fragment_bytes.is_none() || delivered.is_empty()) {
             return Err(format!("atomic (WAT-21): empty or unrequested fragment after {upto}"));
         }
@@ -373,14 +377,17 @@ impl WatcherCheck {
     ) -> Vec<&'a Change> {
         let end = if fragment { upto.next() } else { upto };
         let changes = replay.model.between(self.next.max(self.first)..=end);
-        let mut skip = self.fragment_events;
-        let due = changes.iter().filter(|change| self.options.selects_change(change));
-        due.filter(|change| {
-            let is_delivered = change.at.0 == self.next && skip > 0;
-            skip = skip.saturating_sub(usize::from(is_delivered));
-            !is_delivered
-        })
-        .collect()
+        let mut to_skip = self.fragment_events;
+        let mut due = Vec::new();
+        for change in changes.iter().filter(|change| self.options.selects_change(change)) {
+            if change.at.0 == self.next && to_skip > 0 {
+                // An earlier fragment has delivered this event.
+                to_skip -= 1;
+            } else {
+                due.push(change);
+            }
+        }
+        due
     }
 
     /// Checks that a batch contains all events that are `due`, and none of a later revision.
@@ -399,6 +406,7 @@ impl WatcherCheck {
                  revision {revision}"
             ));
         }
+
         let fits = |(event, change): &(&DeliveredEvent, &&Change)| {
             event.revision == change.at.0 && *event.key() == change.key
         };
@@ -412,6 +420,7 @@ impl WatcherCheck {
             }
             return Ok(());
         };
+
         let key = missing.key.escape_ascii();
         let (revision, _) = missing.at;
         let begun = delivered.last().map(|event| event.revision);
@@ -503,7 +512,7 @@ impl WatcherCheck {
             (has_events && waited && !has_begun, RarePath::FutureRevisionDelivered),
             (is_fragment, RarePath::RevisionFragmented),
         ];
-        paths.into_iter().filter_map(|(is, path)| is.then_some(path)).collect()
+        paths.into_iter().filter_map(|(is_reached, path)| is_reached.then_some(path)).collect()
     }
 
     /// Returns whether the watcher is running and waits for a future revision.

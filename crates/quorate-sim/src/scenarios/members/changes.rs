@@ -57,9 +57,15 @@ fn a_power_loss_at_each_step_from_two_voters_to_one_leaves_a_leader() {
 fn interrupt_removal(leaving: &str, stays: &str, victims: &[&str], steps: u64) -> Option<bool> {
     let scenario = MemberScenario::new(2);
     scenario.begin(scenario.at("a").remove(scenario.id_of(leaving)));
-    (0..steps).for_each(|_| assert!(scenario.shared.step()));
-    scenario.is_up(leaving).unwrap().then_some(())?;
-    victims.iter().for_each(|name| scenario.cut_power(name).unwrap());
+    for _ in 0..steps {
+        assert!(scenario.shared.step());
+    }
+    if !scenario.is_up(leaving).unwrap() {
+        return None;
+    }
+    for name in victims {
+        scenario.cut_power(name).unwrap();
+    }
     scenario.settle().unwrap();
     let has_left = scenario.list(stays).named(leaving).is_none();
     scenario.remove(stays, leaving);
@@ -77,9 +83,13 @@ fn writes_continue_from_one_to_three_to_five_to_three_to_one() {
         scenario.advance(HEARTBEAT / 10);
         std::mem::take(&mut *longest.lock())
     };
-    ["b", "c", "d", "e"].into_iter().for_each(|name| scenario.add("a", name));
+    for name in ["b", "c", "d", "e"] {
+        scenario.add("a", name);
+    }
     assert_eq!(scenario.voters("e"), "a b c d e");
-    ["e", "d", "c"].into_iter().for_each(|name| scenario.remove("a", name));
+    for name in ["e", "d", "c"] {
+        scenario.remove("a", name);
+    }
     let without_handover = longest_since();
     assert!(Duration::ZERO < without_handover, "no write has completed");
     assert!(without_handover < HEARTBEAT / 10, "{without_handover:?}");
@@ -120,7 +130,9 @@ fn a_new_leader_continues_a_change() {
     scenario.begin(scenario.at("b").remove(scenario.id_of("e")));
     scenario.wait_until(|| scenario.satisfies("a", has_uncommitted_change));
     let is_pending = |core: &Core| core.machine().members().pending().is_some();
-    ["b", "c", "d", "e"].into_iter().for_each(|name| scenario.cut_and_drop("a", name));
+    for name in ["b", "c", "d", "e"] {
+        scenario.cut_and_drop("a", name);
+    }
     scenario.crash("a").unwrap();
     scenario.advance(ELECTION / 2);
     assert!(!scenario.satisfies("b", has_uncommitted_change));

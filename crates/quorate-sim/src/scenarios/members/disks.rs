@@ -143,7 +143,8 @@ fn a_healing_member_is_removed_if_another_replacement_supersedes_it() {
         let copy = copy_between_writes(&scenario, true);
         restart_c_with_disk(&scenario, &if is_copy { copy } else { MemoryDisk::new() });
         scenario.wait_until(|| {
-            scenario.satisfies("c", |it| it.inspector().is_member() && it.address().node != old)
+            scenario
+                .satisfies("c", |core| core.inspector().is_member() && core.address().node != old)
         });
         scenario.cut_and_drop("a", "c");
         scenario.finish(scenario.at("a").replace(old, "d", "d")).unwrap();

@@ -3,7 +3,7 @@
 use super::{ELECTION, MemberScenario};
 use crate::Seed;
 use crate::rng::SimRng;
-use crate::world::process::PowerFailure;
+use crate::world::stop::PowerFailure;
 use quorate::members::MemberState;
 use quorate::{ClusterId, Config};
 
@@ -22,66 +22,74 @@ impl MemberScenario {
 
     #[track_caller]
     fn assert_states(&self, names: &[&str], state: MemberState) {
-        names.iter().for_each(|name| assert_eq!(self.state(name).unwrap(), state, "{name}"));
+        for name in names {
+            assert_eq!(self.state(name).unwrap(), state, "{name}");
+        }
     }
 }
 
 /// BST-19
 #[test]
 fn empty_replicas_wait_for_the_call_and_a_second_call_is_refused() {
-    let it = MemberScenario::unfounded(3, |config| config);
-    it.advance(ELECTION * 10);
-    it.assert_states(&["a", "b", "c"], MemberState::Searching);
-    it.assert_obstacle("a", "call found");
-    it.found_at("b").unwrap();
-    it.settle_with_voters("a b c");
-    assert!(it.found_at("b").unwrap_err().is_cluster_exists());
+    let scenario = MemberScenario::unfounded(3, |config| config);
+    scenario.advance(ELECTION * 10);
+    scenario.assert_states(&["a", "b", "c"], MemberState::Searching);
+    scenario.assert_obstacle("a", "call found");
+    scenario.found_at("b").unwrap();
+    scenario.settle_with_voters("a b c");
+    assert!(scenario.found_at("b").unwrap_err().is_cluster_exists());
 
     // An empty replica learns from its seeds that a cluster exists, even while there is no leader
     // that could add the replica.
-    it.crash("a").unwrap();
-    it.wipe("c").unwrap();
-    it.start_and_wait("c");
-    let error = it.found_at("c").unwrap_err();
+    scenario.crash("a").unwrap();
+    scenario.wipe("c").unwrap();
+    scenario.start_and_wait("c");
+    let error = scenario.found_at("c").unwrap_err();
     assert!(error.is_cluster_exists() && error.to_string().contains("\"b\""), "{error}");
-    it.settle_with_voters("a b c");
+    scenario.settle_with_voters("a b c");
 }
 
 /// BST-20
 #[test]
 fn a_cluster_serves_nothing_until_a_majority_of_its_replicas_vote() {
-    let it = MemberScenario::unfounded(5, |config| config);
-    ["c", "d", "e"].into_iter().for_each(|name| it.crash(name).unwrap());
-    it.found_at("a").unwrap();
-    it.wait_until(|| it.satisfies("b", |core| core.machine().conf().voters.len() == 2));
-    for name in ["a", "b"] {
-        let store = it.store(name).unwrap();
-        let error = it.block_on(store.put("key", "1")).unwrap().unwrap_err();
-        assert!(error.to_string().contains("has 2 of 5 voters, and opens with 3"), "{error}");
-        assert!(it.block_on(store.get("key")).unwrap().is_err());
+    let scenario = MemberScenario::unfounded(5, |config| config);
+    for name in ["c", "d", "e"] {
+        scenario.crash(name).unwrap();
     }
-    it.assert_states(&["a", "b"], MemberState::Founding);
-    it.start_and_wait("c");
-    it.put("a", 1);
-    it.settle_with_voters("a b c d e");
+    scenario.found_at("a").unwrap();
+    scenario.wait_until(|| scenario.satisfies("b", |core| core.machine().conf().voters.len() == 2));
+    for name in ["a", "b"] {
+        let store = scenario.store(name).unwrap();
+        let error = scenario.block_on(store.put("key", "1")).unwrap().unwrap_err();
+        assert!(error.to_string().contains("has 2 of 5 voters, and opens with 3"), "{error}");
+        assert!(scenario.block_on(store.get("key")).unwrap().is_err());
+    }
+    scenario.assert_states(&["a", "b"], MemberState::Founding);
+    scenario.start_and_wait("c");
+    scenario.put("a", 1);
+    scenario.settle_with_voters("a b c d e");
 }
 
 /// Partitions the replicas into `groups`, founds a cluster in each, and heals the network.
 fn found_in_groups(count: usize, groups: &[&str]) -> MemberScenario {
-    let it = MemberScenario::unfounded(count, |config| config);
-    let names = it.names();
-    let group_of = |name: &str| groups.iter().position(|it| it.contains(name));
-    for (from, to) in names.iter().flat_map(|from| names.iter().map(move |to| (from, to))) {
-        if group_of(from) != group_of(to) {
-            it.cut(from, to).unwrap();
+    let scenario = MemberScenario::unfounded(count, |config| config);
+    let names = scenario.names();
+    let group_of = |name: &str| groups.iter().position(|group| group.contains(name));
+    for from in &names {
+        for to in &names {
+            if group_of(from) != group_of(to) {
+                scenario.cut(from, to).unwrap();
+            }
         }
     }
-    let founders = || groups.iter().map(|group| group.split_at(1).0);
-    founders().for_each(|name| it.found_at(name).unwrap());
-    it.advance(ELECTION * 3);
-    assert_ne!(it.cluster_of("a"), it.cluster_of("c"));
-    it.heal();
-    it
+    // The first replica of each group is its founder.
+    for group in groups {
+        scenario.found_at(group.split_at(1).0).unwrap();
+    }
+    scenario.advance(ELECTION * 3);
+    assert_ne!(scenario.cluster_of("a"), scenario.cluster_of("c"));
+    scenario.heal();
+    scenario
 }
 
 /// BST-20
@@ -95,11 +103,14 @@ fn several_founders_end_in_one_cluster() {
         (5, &["ab", "cde"]),
     ];
     for (count, groups) in cases {
-        let it = found_in_groups(count, groups);
-        let names = it.names();
-        it.put("a", 1);
-        it.settle_with_voters(&names.join(" "));
-        assert!(names.iter().all(|name| it.cluster_of(name) == it.cluster_of("a")), "{groups:?}");
+        let scenario = found_in_groups(count, groups);
+        let names = scenario.names();
+        scenario.put("a", 1);
+        scenario.settle_with_voters(&names.join(" "));
+        assert!(
+            names.iter().all(|name| scenario.cluster_of(name) == scenario.cluster_of("a")),
+            "{groups:?}"
+        );
     }
 }
 
@@ -107,40 +118,51 @@ fn several_founders_end_in_one_cluster() {
 #[test]
 fn a_member_that_an_unopened_cluster_has_removed_joins_another_cluster() {
     for has_state in [false, true] {
-        let it = MemberScenario::unfounded(5, |config| config.remove_after(ELECTION * 5));
-        it.configure("b", |config| config.may_vote(false)).unwrap();
-        it.restart("b");
-        let separate = |one: &str, others: &[&str]| {
-            others.iter().try_for_each(|other| it.cut(one, other).and(it.cut(other, one))).unwrap();
+        let scenario = MemberScenario::unfounded(5, |config| config.remove_after(ELECTION * 5));
+        scenario.configure("b", |config| config.may_vote(false)).unwrap();
+        scenario.restart("b");
+        let split = || {
+            for one in ["a", "b"] {
+                for other in ["c", "d", "e"] {
+                    scenario.cut(one, other).unwrap();
+                    scenario.cut(other, one).unwrap();
+                }
+            }
         };
-        let split = || ["a", "b"].into_iter().for_each(|name| separate(name, &["c", "d", "e"]));
-        let is_member = || it.satisfies("b", |core| core.inspect().is_some());
+        let is_member = || scenario.satisfies("b", |core| core.inspect().is_some());
         split();
-        ["a", "c"].into_iter().for_each(|name| it.found_at(name).unwrap());
-        it.wait_until(|| is_member() && (!has_state || it.list("b").members.len() == 2));
-        it.isolate("b").unwrap();
-        it.wait_until(|| it.list("a").members.len() == 1);
-        it.heal();
+        for name in ["a", "c"] {
+            scenario.found_at(name).unwrap();
+        }
+        scenario
+            .wait_until(|| is_member() && (!has_state || scenario.list("b").members.len() == 2));
+        scenario.isolate("b").unwrap();
+        scenario.wait_until(|| scenario.list("a").members.len() == 1);
+        scenario.heal();
         split();
-        it.wait_until(|| !is_member());
+        scenario.wait_until(|| !is_member());
 
-        it.heal();
-        it.isolate("b").unwrap();
-        it.await_ready("a c d e");
-        it.heal();
-        it.await_ready("b");
-        assert_eq!(it.cluster_of("b"), it.cluster_of("c"));
+        scenario.heal();
+        scenario.isolate("b").unwrap();
+        scenario.await_ready("a c d e");
+        scenario.heal();
+        scenario.await_ready("b");
+        assert_eq!(scenario.cluster_of("b"), scenario.cluster_of("c"));
     }
 }
 
 /// BST-20
 #[test]
 fn two_clusters_with_half_of_the_replicas_each_report_the_remedy() {
-    let it = found_in_groups(4, &["ab", "cd"]);
-    it.advance(ELECTION * 3);
-    it.names().iter().for_each(|name| it.assert_obstacle(name, "has not opened either"));
-    ["c", "d"].into_iter().for_each(|name| it.join(name, name).unwrap());
-    it.settle_with_voters("a b c d");
+    let scenario = found_in_groups(4, &["ab", "cd"]);
+    scenario.advance(ELECTION * 3);
+    for name in &scenario.names() {
+        scenario.assert_obstacle(name, "has not opened either");
+    }
+    for name in ["c", "d"] {
+        scenario.join(name, name).unwrap();
+    }
+    scenario.settle_with_voters("a b c d");
 }
 
 /// BST-21: Three replicas satisfy `voters`, but must still wait for a fourth that the seeds point
@@ -149,84 +171,94 @@ fn two_clusters_with_half_of_the_replicas_each_report_the_remedy() {
 fn the_lowest_name_founds_once_every_seed_has_answered() {
     let lists_seeds = |config| if_all_empty(config).voters(3).seeds(["a", "b", "c", "d"]);
     for configure in [|config| if_all_empty(config).voters(3), lists_seeds] {
-        let it = MemberScenario::unfounded(4, configure);
-        it.crash("d").unwrap();
-        it.advance(ELECTION * 10);
-        it.assert_states(&["a", "b", "c"], MemberState::Searching);
-        it.assert_obstacle("a", "have not answered");
-        it.start_and_wait("d");
-        assert_eq!(it.wait_for_leader().unwrap(), "a");
-        it.await_ready("a b c d");
-        assert_eq!((it.list("a").members.len(), it.voters("a").split(' ').count()), (4, 3));
+        let scenario = MemberScenario::unfounded(4, configure);
+        scenario.crash("d").unwrap();
+        scenario.advance(ELECTION * 10);
+        scenario.assert_states(&["a", "b", "c"], MemberState::Searching);
+        scenario.assert_obstacle("a", "have not answered");
+        scenario.start_and_wait("d");
+        assert_eq!(scenario.wait_for_leader().unwrap(), "a");
+        scenario.await_ready("a b c d");
+        assert_eq!(
+            (scenario.list("a").members.len(), scenario.voters("a").split(' ').count()),
+            (4, 3)
+        );
     }
 }
 
 /// BST-21
 #[test]
 fn a_damaged_replica_does_not_count_as_empty() {
-    let it = MemberScenario::with(3, if_all_empty);
-    it.damage("c");
-    ["a", "b"].into_iter().for_each(|name| it.wipe(name).unwrap());
-    it.end_faults();
-    it.advance(ELECTION * 10);
-    it.assert_states(&["a", "b"], MemberState::Searching);
-    it.assert_states(&["c"], MemberState::Healing);
-    assert!(it.found_at("c").unwrap_err().is_cluster_exists());
+    let scenario = MemberScenario::with(3, if_all_empty);
+    scenario.damage("c");
+    for name in ["a", "b"] {
+        scenario.wipe(name).unwrap();
+    }
+    scenario.end_faults();
+    scenario.advance(ELECTION * 10);
+    scenario.assert_states(&["a", "b"], MemberState::Searching);
+    scenario.assert_states(&["c"], MemberState::Healing);
+    assert!(scenario.found_at("c").unwrap_err().is_cluster_exists());
 }
 
 /// BST-24
 #[test]
 fn a_damaged_member_does_not_join_the_cluster_of_wrong_seeds() {
-    let it = MemberScenario::new(3);
-    it.join("d", "d").unwrap();
-    it.configure("d", |config| if_all_empty(config).seeds(["d"]).voters(1)).unwrap();
-    it.await_voter("d");
-    it.damage("c");
-    it.configure("c", |config| config.seeds(["d"])).unwrap();
-    let before = it.files("c");
-    it.start_and_wait("c");
-    it.advance(ELECTION * 5);
-    it.assert_obstacle("c", "the seeds lead to another cluster");
-    assert!(it.files("c") == before);
-    assert_eq!(it.voters("d"), "d");
-    assert_eq!(it.list("d").members.len(), 1);
+    let scenario = MemberScenario::new(3);
+    scenario.join("d", "d").unwrap();
+    scenario.configure("d", |config| if_all_empty(config).seeds(["d"]).voters(1)).unwrap();
+    scenario.await_voter("d");
+    scenario.damage("c");
+    scenario.configure("c", |config| config.seeds(["d"])).unwrap();
+    let before = scenario.files("c");
+    scenario.start_and_wait("c");
+    scenario.advance(ELECTION * 5);
+    scenario.assert_obstacle("c", "the seeds lead to another cluster");
+    assert!(scenario.files("c") == before);
+    assert_eq!(scenario.voters("d"), "d");
+    assert_eq!(scenario.list("d").members.len(), 1);
 }
 
-/// MEM-37: The cluster of the seed is unopened and refuses the replica, so the other one would be
-/// better.
+/// MEM-37: The replica stays with the cluster of its seed, although that cluster has not opened and
+/// refuses the replica.
 #[test]
 fn an_empty_replica_prefers_the_cluster_of_its_seeds_to_one_that_lists_it() {
-    let it = MemberScenario::new(3);
-    it.join("d", "d").unwrap();
-    it.configure("d", |config| config.seeds(["d"]).autopilot(false)).unwrap();
-    it.wait_until(|| it.is_up("d").unwrap());
-    it.found_at("d").unwrap();
-    it.join("c", "c").unwrap();
-    it.configure("c", |config| config.seeds(["d"])).unwrap();
-    it.advance(ELECTION * 10);
-    it.assert_obstacle("c", "the autopilot is off");
+    let scenario = MemberScenario::new(3);
+    scenario.join("d", "d").unwrap();
+    scenario.configure("d", |config| config.seeds(["d"]).autopilot(false)).unwrap();
+    scenario.wait_until(|| scenario.is_up("d").unwrap());
+    scenario.found_at("d").unwrap();
+    scenario.join("c", "c").unwrap();
+    scenario.configure("c", |config| config.seeds(["d"])).unwrap();
+    scenario.advance(ELECTION * 10);
+    scenario.assert_obstacle("c", "the autopilot is off");
 }
 
 /// BST-25
 #[test]
 fn a_wiped_majority_founds_no_second_cluster_and_reports_the_remedy() {
     for configure in [|config| config, if_all_empty] {
-        let it = MemberScenario::with(3, configure);
-        it.put("a", 2);
-        it.crash("a").unwrap();
+        let scenario = MemberScenario::with(3, configure);
+        scenario.put("a", 2);
+        scenario.crash("a").unwrap();
         for name in ["b", "c"] {
-            it.wipe(name).unwrap();
-            it.start_and_wait(name);
+            scenario.wipe(name).unwrap();
+            scenario.start_and_wait(name);
         }
-        it.advance(ELECTION * 10);
-        it.start_and_wait("a");
-        it.advance(ELECTION * 10);
-        it.assert_states(&["b", "c"], MemberState::Searching);
+        scenario.advance(ELECTION * 10);
+        scenario.start_and_wait("a");
+        scenario.advance(ELECTION * 10);
+        scenario.assert_states(&["b", "c"], MemberState::Searching);
         for name in ["a", "b", "c"] {
-            it.assert_obstacle(name, "found a new cluster from the backup");
-            assert!(it.block_on(it.store(name).unwrap().put("key", "new")).unwrap().is_err());
+            scenario.assert_obstacle(name, "found a new cluster from the backup");
+            assert!(
+                scenario
+                    .block_on(scenario.store(name).unwrap().put("key", "new"))
+                    .unwrap()
+                    .is_err()
+            );
         }
-        let read = it.block_on(it.store("a").unwrap().get("key").serializable());
+        let read = scenario.block_on(scenario.store("a").unwrap().get("key").serializable());
         assert!(read.unwrap().unwrap().kv.is_some());
     }
 }
@@ -236,13 +268,13 @@ fn a_wiped_majority_founds_no_second_cluster_and_reports_the_remedy() {
 fn a_founder_loses_power_at_each_disk_operation() {
     let mut outcomes = Vec::new();
     for operations in 0.. {
-        let it = MemberScenario::unfounded(3, |config| config);
-        it.begin(it.found("a").unwrap());
+        let scenario = MemberScenario::unfounded(3, |config| config);
+        scenario.begin(scenario.found("a").unwrap());
         let power = PowerFailure::LoseRandom(SimRng::new(Seed::new(operations)));
-        let is_interrupted = it.interrupt_creation("a", operations, power);
-        it.start_and_wait("a");
-        outcomes.push(it.found_at("a").is_ok());
-        it.settle_with_voters("a b c");
+        let is_interrupted = scenario.interrupt_creation("a", operations, power);
+        scenario.start_and_wait("a");
+        outcomes.push(scenario.found_at("a").is_ok());
+        scenario.settle_with_voters("a b c");
         if !is_interrupted {
             break;
         }
@@ -255,18 +287,20 @@ fn a_founder_loses_power_at_each_disk_operation() {
 fn a_disk_is_wiped_at_each_step_of_the_founding() {
     let mut outcomes = Vec::new();
     for entries in 1.. {
-        let it = MemberScenario::unfounded(3, |config| config);
-        it.found_at("a").unwrap();
-        it.wait_until(|| it.inspect("a", |core| core.status().last_index.get() >= entries));
-        let was_complete = it.inspect("a", |core| core.machine().conf().voters.len() == 3);
-        it.wipe("c").unwrap();
-        it.start_and_wait("c");
-        it.advance(ELECTION * 5);
-        outcomes.push(it.has_quorum());
-        if it.has_quorum() {
-            it.settle_with_voters("a b c");
+        let scenario = MemberScenario::unfounded(3, |config| config);
+        scenario.found_at("a").unwrap();
+        scenario.wait_until(|| {
+            scenario.inspect("a", |core| core.status().raft.last_index.get() >= entries)
+        });
+        let was_complete = scenario.inspect("a", |core| core.machine().conf().voters.len() == 3);
+        scenario.wipe("c").unwrap();
+        scenario.start_and_wait("c");
+        scenario.advance(ELECTION * 5);
+        outcomes.push(scenario.has_quorum());
+        if scenario.has_quorum() {
+            scenario.settle_with_voters("a b c");
         } else {
-            assert_eq!(it.voters("a"), "a c");
+            assert_eq!(scenario.voters("a"), "a c");
         }
         if was_complete {
             break;
@@ -278,31 +312,39 @@ fn a_disk_is_wiped_at_each_step_of_the_founding() {
 /// BST-20. `d` and `e` would be a majority of a new cluster.
 #[test]
 fn a_new_cluster_gives_way_to_an_open_one_that_elects_a_leader_soon() {
-    let it = MemberScenario::new(3);
-    ["a", "b"].into_iter().for_each(|name| it.crash(name).unwrap());
-    it.advance(ELECTION * 2);
-    it.join("d", "d").unwrap();
-    it.isolate("c").unwrap();
-    it.wait_until(|| it.is_up("d").unwrap());
-    it.found_at("d").unwrap();
-    it.heal();
-    it.advance(ELECTION);
-    it.start_empty("e");
-    it.advance(ELECTION * 3);
-    it.assert_obstacle("d", r#""c" still runs cluster"#);
-    ["a", "b"].into_iter().for_each(|name| it.start(name).unwrap());
-    it.await_ready("a b c d e");
-    it.finish(it.at("a").set_voters(5)).unwrap();
-    it.advance(ELECTION);
-    it.settle_with_voters("a b c d e");
+    let scenario = MemberScenario::new(3);
+    for name in ["a", "b"] {
+        scenario.crash(name).unwrap();
+    }
+    scenario.advance(ELECTION * 2);
+    scenario.join("d", "d").unwrap();
+    scenario.isolate("c").unwrap();
+    scenario.wait_until(|| scenario.is_up("d").unwrap());
+    scenario.found_at("d").unwrap();
+    scenario.heal();
+    scenario.advance(ELECTION);
+    scenario.start_empty("e");
+    scenario.advance(ELECTION * 3);
+    scenario.assert_obstacle("d", r#""c" still runs cluster"#);
+    for name in ["a", "b"] {
+        scenario.start(name).unwrap();
+    }
+    scenario.await_ready("a b c d e");
+    scenario.finish(scenario.at("a").set_voters(5)).unwrap();
+    scenario.advance(ELECTION);
+    scenario.settle_with_voters("a b c d e");
 }
 
 /// BST-25
 #[test]
 fn a_damaged_majority_is_reported_with_the_remedy() {
-    let it = MemberScenario::new(3);
-    ["b", "c"].into_iter().for_each(|name| it.damage(name));
-    ["b", "c"].into_iter().for_each(|name| it.start_and_wait(name));
-    it.advance(ELECTION * 5);
-    it.assert_obstacle("a", r#"the voters ["b", "c"] have lost their data"#);
+    let scenario = MemberScenario::new(3);
+    for name in ["b", "c"] {
+        scenario.damage(name);
+    }
+    for name in ["b", "c"] {
+        scenario.start_and_wait(name);
+    }
+    scenario.advance(ELECTION * 5);
+    scenario.assert_obstacle("a", r#"the voters ["b", "c"] have lost their data"#);
 }

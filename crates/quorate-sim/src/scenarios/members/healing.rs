@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{ELECTION, MemberScenario};
 use crate::Seed;
 use crate::rng::SimRng;
-use crate::world::process::PowerFailure;
+use crate::world::stop::PowerFailure;
 use quorate::members::MemberState;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -28,22 +28,22 @@ impl MemberScenario {
 /// BST-22
 #[test]
 fn damaged_files_stay_in_place_until_a_quorum_has_agreed() {
-    let it = MemberScenario::new(3);
-    it.put("c", 3);
-    it.damage("c");
-    let old = it.id_of("c");
-    let before = it.files("c");
-    let log = it.contents("c", ".wal");
-    it.start_and_wait("c");
+    let scenario = MemberScenario::new(3);
+    scenario.put("c", 3);
+    scenario.damage("c");
+    let old = scenario.id_of("c");
+    let before = scenario.files("c");
+    let log = scenario.contents("c", ".wal");
+    scenario.start_and_wait("c");
     // Let the leader receive the request from `c`, then cut the link so that it cannot commit.
-    it.wait_until(|| it.satisfies("a", |core| core.inspector().pending_writes() > 0));
-    it.cut_and_drop("a", "b");
-    it.advance(ELECTION * 10);
-    assert_eq!(it.state("c").unwrap(), MemberState::Healing);
-    assert!(it.files("c") == before);
-    it.settle_with_voters("a b c");
-    assert!(it.id_of("c") != old && it.contents("c", ".wal.aside-") == log);
-    assert_eq!(it.inspect("c", |core| core.status().healings), 1);
+    scenario.wait_until(|| scenario.satisfies("a", |core| core.inspector().pending_writes() > 0));
+    scenario.cut_and_drop("a", "b");
+    scenario.advance(ELECTION * 10);
+    assert_eq!(scenario.state("c").unwrap(), MemberState::Healing);
+    assert!(scenario.files("c") == before);
+    scenario.settle_with_voters("a b c");
+    assert!(scenario.id_of("c") != old && scenario.contents("c", ".wal.aside-") == log);
+    assert_eq!(scenario.inspect("c", |core| core.status().healings), 1);
 }
 
 /// BST-22
@@ -52,16 +52,16 @@ fn a_crash_at_each_disk_operation_of_a_healing_loses_no_file() {
     let random = |seed| PowerFailure::LoseRandom(SimRng::new(Seed::new(seed)));
     for power in [|_| PowerFailure::None, |_| PowerFailure::LoseAll, random] {
         let heals_after = |operations: &u64| {
-            let it = MemberScenario::new(3);
-            it.put("c", 3);
-            it.damage("c");
-            let log = it.contents("c", ".wal");
-            let snapshots = it.contents("c", ".snapshot");
-            it.start_and_wait("c");
-            let is_interrupted = it.interrupt_creation("c", *operations, power(*operations));
-            it.settle_with_voters("a b c");
-            assert!(it.contents("c", ".wal.aside-") == log, "after {operations}");
-            assert!(it.contents("c", ".snapshot.aside-") == snapshots, "after {operations}");
+            let scenario = MemberScenario::new(3);
+            scenario.put("c", 3);
+            scenario.damage("c");
+            let log = scenario.contents("c", ".wal");
+            let snapshots = scenario.contents("c", ".snapshot");
+            scenario.start_and_wait("c");
+            let is_interrupted = scenario.interrupt_creation("c", *operations, power(*operations));
+            scenario.settle_with_voters("a b c");
+            assert!(scenario.contents("c", ".wal.aside-") == log, "after {operations}");
+            assert!(scenario.contents("c", ".snapshot.aside-") == snapshots, "after {operations}");
             is_interrupted
         };
         assert!((0..).take_while(heals_after).count() > 20);
@@ -73,32 +73,32 @@ fn a_crash_at_each_disk_operation_of_a_healing_loses_no_file() {
 fn a_member_heals_again_only_after_it_has_run_for_an_hour() {
     for (pause, heals) in [(HOUR - ELECTION * 60, false), (HOUR + ELECTION * 60, true)] {
         // Use long timeouts, so that simulating an hour takes few events.
-        let it = MemberScenario::with(3, |config| {
+        let scenario = MemberScenario::with(3, |config| {
             config.heartbeat_interval(ELECTION).election_timeout(ELECTION * 5)
         });
-        it.damage_and_heal("c");
-        it.advance(pause);
-        it.damage("c");
-        it.start("c").unwrap();
-        it.advance(ELECTION);
-        assert_eq!(it.refuses("c").unwrap(), !heals);
+        scenario.damage_and_heal("c");
+        scenario.advance(pause);
+        scenario.damage("c");
+        scenario.start("c").unwrap();
+        scenario.advance(ELECTION);
+        assert_eq!(scenario.refuses("c").unwrap(), !heals);
         if !heals {
-            it.wipe("c").unwrap();
+            scenario.wipe("c").unwrap();
         }
-        it.settle_with_voters("a b c");
+        scenario.settle_with_voters("a b c");
     }
 }
 
 /// BST-23
 #[test]
 fn an_old_copy_halts_if_the_member_has_just_healed() {
-    let it = MemberScenario::new(3);
-    it.damage_and_heal("c");
-    let copy = it.copy_disk("c").unwrap();
-    it.put("c", 3);
-    it.advance(ELECTION);
-    it.restore_disk("c", &copy).unwrap();
-    it.start_and_wait("c");
-    it.await_halt("c", MemberState::DataLost);
-    it.put("a", 1);
+    let scenario = MemberScenario::new(3);
+    scenario.damage_and_heal("c");
+    let copy = scenario.copy_disk("c").unwrap();
+    scenario.put("c", 3);
+    scenario.advance(ELECTION);
+    scenario.restore_disk("c", &copy).unwrap();
+    scenario.start_and_wait("c");
+    scenario.await_halt("c", MemberState::DataLost);
+    scenario.put("a", 1);
 }

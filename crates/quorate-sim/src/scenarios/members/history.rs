@@ -12,7 +12,7 @@ use super::{ELECTION, HEARTBEAT, MemberScenario, with_snapshots};
 use crate::coverage::RarePath;
 use crate::node::{HISTORY, SimNode};
 use crate::rng::SimRng;
-use crate::world::process::{InterruptedIo, PowerFailure};
+use crate::world::stop::{InterruptedIo, PowerFailure};
 use crate::{Builder, Seed};
 
 /// A value of this size has its own block.
@@ -53,9 +53,9 @@ impl MemberScenario {
 
     /// Returns the offset of a value in each history file of a member that has it.
     fn find_value(&self, name: &str, letter: u8) -> Vec<(std::path::PathBuf, usize)> {
-        let find = |bytes: &[u8]| bytes.windows(100).position(|it| it == [letter; 100]);
+        let find = |bytes: &[u8]| bytes.windows(100).position(|window| window == [letter; 100]);
         let disk = self.disk(name);
-        let files = self.with_machine(name, |it| it.files(HISTORY));
+        let files = self.with_machine(name, |node| node.files(HISTORY));
         let found =
             |path: std::path::PathBuf| Some((path.clone(), disk.look(&path, find).unwrap()?));
         files.unwrap().into_iter().filter_map(found).collect()
@@ -69,7 +69,7 @@ impl MemberScenario {
     }
 
     fn count(&self, path: RarePath) -> u64 {
-        self.shared.world.lock().coverage.counts.paths.get(&path).copied().unwrap_or(0)
+        self.shared.world.lock().cx.coverage.counts.paths.get(&path).copied().unwrap_or(0)
     }
 }
 
@@ -79,7 +79,9 @@ fn before_a_rewrite() -> MemberScenario {
         on_disk(config).snapshot_count(12).max_snapshots(1)
     });
     scenario.wait_for_leader().unwrap();
-    ["kept", "deleted", "changed"].into_iter().for_each(|key| scenario.put_value(key, b'x'));
+    for key in ["kept", "deleted", "changed"] {
+        scenario.put_value(key, b'x');
+    }
     scenario.evict_all();
     let store = scenario.store("a").unwrap();
     scenario.block_on(store.delete("deleted")).unwrap().unwrap();
@@ -109,12 +111,13 @@ fn a_rewrite_survives_a_power_failure_at_each_operation() {
         for seed in 0..6 {
             let scenario = before_a_rewrite();
             let power = PowerFailure::LoseRandom(SimRng::new(Seed::new(seed)));
-            scenario.shared.world.lock().stop(0, InterruptedIo::Job(operations), power);
+            scenario.shared.world.lock().stopper().stop(0, InterruptedIo::Job(operations), power);
             was_interrupted = scenario.disk("a").counters().failed_operations > 0;
             assert_intact_after_rewrite(&scenario);
         }
         if !was_interrupted {
-            return assert!(operations > 10, "the job has only {operations} operations");
+            assert!(operations > 10, "the job has only {operations} operations");
+            return;
         }
     }
 }
@@ -132,7 +135,8 @@ fn a_rewrite_survives_a_full_disk_at_each_size() {
         scenario.restart("a");
         assert_intact_after_rewrite(&scenario);
         if is_rewritten {
-            return assert!(free_bytes > 8_000, "two files fit into {free_bytes} bytes");
+            assert!(free_bytes > 8_000, "two files fit into {free_bytes} bytes");
+            return;
         }
     }
 }
@@ -174,15 +178,18 @@ fn a_repair_ends_although_its_damage_is_reported_again_and_again() {
     scenario.block_on(store.txn().then(Vec::from_iter(puts))).unwrap().unwrap();
     scenario.block_on(store.put("large", vec![0; 900 << 10])).unwrap().unwrap();
     scenario.evict_all();
-    letters().step_by(2).for_each(|letter| scenario.damage_value("c", letter));
+    for letter in letters().step_by(2) {
+        scenario.damage_value("c", letter);
+    }
     let damaged = scenario.find_value("c", 129).pop().unwrap().0;
     let read = scenario.store("c").unwrap().range(vec![128]..vec![255]).serializable();
     let kvs = scenario.block_on(read).unwrap().unwrap().kvs;
     assert!(kvs.iter().map(|kv| kv.value().to_vec()).eq(letters().map(value)));
-    scenario.wait_until(|| scenario.find_value("c", 129).iter().any(|it| it.0 != damaged));
+    scenario.wait_until(|| scenario.find_value("c", 129).iter().any(|(path, _)| *path != damaged));
 }
 
-/// A trial assumes that a comparison holds, and so visits conditions of the wrong branch.
+/// While a value is not loaded, a trial run assumes that its comparison holds. The trial therefore
+/// also evaluates conditions in the branch that is not taken.
 #[test]
 fn nested_comparisons_of_one_value_have_their_own_results() {
     let scenario = MemberScenario::with(3, on_disk);
@@ -197,13 +204,15 @@ fn nested_comparisons_of_one_value_have_their_own_results() {
     assert_eq!(scenario.get_value("b", "seen").unwrap(), b"1");
 }
 
-/// In the log, such a write would stop all members.
+/// If such a write reached the log, no member could apply it.
 #[test]
 fn a_write_that_needs_a_value_that_all_members_have_lost_is_refused() {
     let scenario = MemberScenario::with(3, on_disk);
     scenario.put_value("lost", b'x');
     scenario.evict_all();
-    scenario.names().iter().for_each(|name| scenario.damage_value(name, b'x'));
+    for name in &scenario.names() {
+        scenario.damage_value(name, b'x');
+    }
     for name in scenario.names() {
         let put = scenario.store(&name).unwrap().put("lost", "").ignore_value();
         let error = scenario.block_on(put).unwrap().unwrap_err();
@@ -220,7 +229,9 @@ fn a_transaction_has_the_same_effect_if_its_read_fails() {
     scenario.put_value("lost", b'x');
     scenario.put_value("intact", b'y');
     scenario.evict_all();
-    scenario.names().iter().for_each(|name| scenario.damage_value(name, b'x'));
+    for name in &scenario.names() {
+        scenario.damage_value(name, b'x');
+    }
     let txn = scenario.store("b").unwrap().txn().then((Op::get("lost"), Op::put("new", "1")));
     let error = scenario.block_on(txn).unwrap().unwrap_err();
     assert!(error.is_unknown() && error.to_string().contains("the write was applied"), "{error}");
@@ -258,7 +269,7 @@ fn a_call_does_not_wait_for_values_beyond_its_timeout() {
     scenario.evict_all();
     let store = scenario.store("c").unwrap();
     let timeout = HEARTBEAT;
-    scenario.with_machine("c", |node| node.slow = ELECTION / 2).unwrap();
+    scenario.with_machine("c", |node| node.disk_delay = ELECTION / 2).unwrap();
     let started = scenario.clock().now();
     let error = scenario.block_on(store.get("k").timeout(timeout)).unwrap().unwrap_err();
     assert!(
@@ -275,10 +286,11 @@ fn a_call_does_not_wait_for_values_beyond_its_timeout() {
 #[test]
 fn a_backlog_of_entries_that_wait_for_the_disk_drains() {
     const WRITES: u64 = 100;
-    let scenario = MemberScenario::with(3, |it| on_disk(it).snapshot_catchup_entries(1_000));
+    let scenario =
+        MemberScenario::with(3, |config| on_disk(config).snapshot_catchup_entries(1_000));
     scenario.put_value("k", b'x');
     scenario.evict_all();
-    scenario.with_machine("c", |node| node.slow = Duration::from_millis(50)).unwrap();
+    scenario.with_machine("c", |node| node.disk_delay = Duration::from_millis(50)).unwrap();
     let succeeded = Arc::new(Mutex::new(0));
     for number in 0..WRITES {
         let txn = scenario.store("a").unwrap().txn().when(Compare::value("k").equals(value(b'x')));
@@ -306,7 +318,9 @@ fn a_member_heals_if_the_leader_has_freed_the_value_of_its_next_entry() {
         MemberScenario::with(5, |config| on_disk(config).snapshot_catchup_entries(1_000));
     scenario.put_value("k", b'x');
     scenario.evict_all();
-    ["c", "e"].into_iter().for_each(|name| scenario.crash(name).unwrap());
+    for name in ["c", "e"] {
+        scenario.crash(name).unwrap();
+    }
     scenario.damage_value("c", b'x');
     let txn = scenario.store("a").unwrap().txn().when(Compare::value("k").equals(value(b'x')));
     assert!(scenario.block_on(txn.then(Op::delete("k"))).unwrap().unwrap().succeeded());
@@ -320,7 +334,7 @@ fn a_member_heals_if_the_leader_has_freed_the_value_of_its_next_entry() {
     scenario.start_and_wait("c");
     scenario.await_state("c", MemberState::Healing);
     scenario.assert_obstacle("c", "a committed entry cannot be applied");
-    let has_key = |it: &Core| it.machine().snapshot().history().records().any(is_k);
+    let has_key = |core: &Core| core.machine().snapshot().history().records().any(is_k);
     assert!(scenario.satisfies("c", has_key), "the entry was applied without its value");
     scenario.await_voter("c");
     scenario.start_and_wait("e");

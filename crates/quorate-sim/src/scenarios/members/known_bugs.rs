@@ -130,7 +130,7 @@ fn a_member_that_is_added_again_never_elects_itself_by_an_old_configuration() {
     let applied = |name| scenario.inspect(name, |core| core.machine().applied());
     assert!(applied("a") < applied("b"));
     scenario.restart("a");
-    let campaigns = |core: &Core| core.status().role != RaftRole::Follower;
+    let campaigns = |core: &Core| core.role() != RaftRole::Follower;
     assert!(!scenario.run_until(ELECTION * 10, |_| scenario.satisfies("a", campaigns)).unwrap());
     scenario.heal();
     scenario.await_voter("a");
@@ -167,7 +167,7 @@ fn a_slow_joiner_does_not_remove_itself_because_of_older_entries() {
     scenario.cut("a", "c").unwrap();
     scenario.cut("b", "c").unwrap();
     scenario.invite("a", "d");
-    let snapshot = scenario.inspect("a", |core| core.status().snapshot_index);
+    let snapshot = scenario.inspect("a", |core| core.status().disk.snapshot_index);
     assert!(snapshot.get() > 1 && snapshot < scenario.list("a").version);
     scenario.cut("d", "a").unwrap();
     scenario.cut("d", "b").unwrap();
@@ -221,7 +221,9 @@ fn no_removed_member_returns_with_a_backup() {
     assert_eq!(new.list("a").members.len(), 2);
 
     // The old cluster remembers the removal in its snapshots.
-    old.names().iter().for_each(|name| old.restart(name));
+    for name in &old.names() {
+        old.restart(name);
+    }
     old.start_and_wait("d");
     old.await_halt("d", MemberState::Removed);
     old.settle_with_voters("a b c");
@@ -235,7 +237,7 @@ fn the_members_of_an_old_snapshot_are_not_newer_than_the_live_ones() {
     scenario.put("a", 20);
     scenario.isolate("c").unwrap();
     scenario.restart("c");
-    assert!(scenario.inspect("c", |core| core.status().snapshot_index) > version);
+    assert!(scenario.inspect("c", |core| core.status().disk.snapshot_index) > version);
     assert_eq!(scenario.list("c").version, version);
     scenario.finish(scenario.at("a").invite_learner("d", "d")).unwrap();
     scenario.heal();
@@ -249,7 +251,7 @@ fn a_snapshot_right_after_a_change_contains_it() {
     let scenario = MemberScenario::with(3, |config| with_snapshots(config).snapshot_count(1));
     // A snapshot is due when the log is as large as the state, so keep changing the members until a
     // snapshot directly follows a change.
-    let snapshot = || scenario.inspect("a", |core| core.status().snapshot_index);
+    let snapshot = || scenario.inspect("a", |core| core.status().disk.snapshot_index);
     let is_right_after_a_change = |round: &u32| {
         scenario.put("a", u64::from(round % 5));
         let members = scenario.at("b");

@@ -38,7 +38,9 @@ fn a_large_delete_ends_if_the_quorum_depends_on_a_member_that_needs_a_new_snapsh
     scenario.advance(ELECTION * 40);
     let store = scenario.store("a").unwrap();
     let delete = store.delete(KeyRange::prefix("k/"));
-    scenario.spawn(async move { drop(delete.await) });
+    scenario.spawn(async move {
+        let _ = delete.await;
+    });
     scenario.wait_until(|| scenario.satisfies("a", has_unfinished_command));
     scenario.crash("b").unwrap();
     scenario.start_and_wait("c");
@@ -66,7 +68,9 @@ fn a_caller_gets_no_partial_response_if_its_member_installs_a_snapshot_during_it
     let first_step = scenario.inspect("a", |core| core.machine().applied().0);
     // This put waits for the transaction, but its log entry is large enough to trigger a snapshot.
     let put = scenario.store("a").unwrap().put("large", vec![0; 500 << 10]);
-    scenario.spawn(async move { drop(put.await) });
+    scenario.spawn(async move {
+        let _ = put.await;
+    });
     scenario.wait_until(|| {
         scenario.satisfies("a", |core| {
             core.inspector().retained_log().unwrap().snapshot_index > first_step

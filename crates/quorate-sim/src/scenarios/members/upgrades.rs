@@ -3,7 +3,7 @@
 //! The simulation itself checks that a release that refuses a directory has not changed it.
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, without_autopilot};
-use crate::world::process::{InterruptedIo, PowerFailure};
+use crate::world::stop::{InterruptedIo, PowerFailure};
 use crate::{Builder, Seed};
 use quorate::internals::{
     Core, EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT,
@@ -19,11 +19,11 @@ impl MemberScenario {
     /// Starts a member with a release, and does not wait for it.
     fn install(&self, name: &str, release: FormatRange, max_format: u8) {
         let position = self.position(name).unwrap();
-        self.shared.world.lock().install(position, release, max_format);
+        self.shared.world.lock().stopper().install(position, release, max_format);
         self.start(name).unwrap();
     }
 
-    /// Starts a member with a release, and waits until it has announced that.
+    /// Starts a member with a release, and waits until it has announced its formats.
     #[track_caller]
     fn deploy(&self, name: &str, release: FormatRange, max_format: u8) {
         self.install(name, release, max_format);
@@ -39,7 +39,9 @@ impl MemberScenario {
 
     #[track_caller]
     fn upgrade_all(&self) {
-        ALL.into_iter().for_each(|name| self.upgrade(name));
+        for name in ALL {
+            self.upgrade(name);
+        }
         self.await_rise();
     }
 
@@ -63,12 +65,18 @@ impl MemberScenario {
     /// Kills a member before its next disk operation.
     fn kill(&self, name: &str) {
         let position = self.position(name).unwrap();
-        self.shared.world.lock().stop(position, InterruptedIo::Nothing, PowerFailure::None);
+        self.shared.world.lock().stopper().stop(
+            position,
+            InterruptedIo::Nothing,
+            PowerFailure::None,
+        );
     }
 
     #[track_caller]
     fn await_rise(&self) {
-        self.names().iter().for_each(|name| self.await_new_snapshot(name));
+        for name in &self.names() {
+            self.await_new_snapshot(name);
+        }
     }
 
     #[track_caller]
@@ -85,22 +93,21 @@ impl MemberScenario {
 
     /// Delivers a hello in the name of a running member, after `change` has modified it.
     fn forge_hello(&self, from: &str, to: &str, change: impl FnOnce(&mut Hello)) {
-        let (sender, mut hello) = self.inspect(from, |core| {
-            let name = from.to_owned();
-            let address = from.to_owned();
-            let boot = core.inspector().boot();
-            let view = core.machine().members().view();
-            (
-                *core.address(),
-                Hello { name, address, boot, view, has_state: true, ..Hello::default() },
-            )
+        let sender = self.inspect(from, |core| *core.address());
+        let mut hello = self.inspect(from, |core| Hello {
+            name: from.to_owned(),
+            address: from.to_owned(),
+            boot: core.inspector().boot(),
+            view: core.machine().members().view(),
+            has_state: true,
+            ..Hello::default()
         });
         change(&mut hello);
         let receiver = self.inspect(to, |core| *core.address());
         let envelope =
             EnvelopeBody::Hello(Box::new(hello)).seal(&sender, receiver.node, receiver.incarnation);
         let position = self.position(to).unwrap();
-        self.shared.world.lock().deliver(sender.node, position, envelope);
+        self.shared.world.lock().deliveries().deliver(sender.node, position, envelope);
     }
 
     /// Asserts that the format does not rise for a while.
@@ -124,7 +131,9 @@ impl MemberScenario {
 
 fn has_raise(core: &Core) -> bool {
     let Some(log) = core.inspect().map(|view| view.log) else { return false };
-    log.entries.iter().any(|it| it.kind == EntryKind::Normal && encoded_raise(&it.data).is_some())
+    log.entries
+        .iter()
+        .any(|entry| entry.kind == EntryKind::Normal && encoded_raise(&entry.data).is_some())
 }
 
 fn has_risen(core: &Core) -> bool {
@@ -134,206 +143,224 @@ fn has_risen(core: &Core) -> bool {
 /// BST-26
 #[test]
 fn the_format_rises_after_the_last_upgrade_and_each_member_saves_it() {
-    let it = MemberScenario::new(3);
-    it.upgrade("c");
-    it.upgrade("a");
-    it.assert_held();
-    it.upgrade("b");
-    it.await_rise();
-    ALL.into_iter().for_each(|name| it.restart(name));
-    it.settle_with_voters("a b c");
+    let scenario = MemberScenario::new(3);
+    scenario.upgrade("c");
+    scenario.upgrade("a");
+    scenario.assert_held();
+    scenario.upgrade("b");
+    scenario.await_rise();
+    for name in ALL {
+        scenario.restart(name);
+    }
+    scenario.settle_with_voters("a b c");
 }
 
 /// BST-26
 #[test]
 fn a_limit_on_one_member_keeps_the_rollback_possible() {
-    let it = MemberScenario::new(3);
-    it.deploy("b", NEXT_RELEASE, Format::FIRST.get());
-    it.upgrade("a");
-    it.upgrade("c");
-    it.assert_held();
-    ALL.into_iter().for_each(|name| it.deploy(name, THIS_RELEASE, u8::MAX));
-    it.assert_held();
-    it.settle_with_voters("a b c");
+    let scenario = MemberScenario::new(3);
+    scenario.deploy("b", NEXT_RELEASE, Format::FIRST.get());
+    scenario.upgrade("a");
+    scenario.upgrade("c");
+    scenario.assert_held();
+    for name in ALL {
+        scenario.deploy(name, THIS_RELEASE, u8::MAX);
+    }
+    scenario.assert_held();
+    scenario.settle_with_voters("a b c");
 }
 
 /// BST-26
 #[test]
 fn the_leader_waits_for_a_silent_member() {
-    let it = MemberScenario::new(3);
-    it.upgrade("b");
-    it.upgrade("c");
-    it.crash("c").unwrap();
-    it.advance(ELECTION * 2);
-    it.upgrade("a");
-    it.assert_held();
-    it.start_and_wait("c");
-    it.await_rise();
+    let scenario = MemberScenario::new(3);
+    scenario.upgrade("b");
+    scenario.upgrade("c");
+    scenario.crash("c").unwrap();
+    scenario.advance(ELECTION * 2);
+    scenario.upgrade("a");
+    scenario.assert_held();
+    scenario.start_and_wait("c");
+    scenario.await_rise();
 }
 
 /// BST-26
 #[test]
 fn a_boot_that_never_announces_itself_only_delays_the_raise() {
-    let it = MemberScenario::new(3);
-    it.upgrade("a");
-    it.upgrade("b");
-    it.lead("a");
-    it.forge_hello("b", "a", |hello| hello.boot.count += 2);
-    it.upgrade("c");
-    it.advance(ELECTION);
-    assert!(!it.satisfies("a", has_raise));
-    it.await_rise();
+    let scenario = MemberScenario::new(3);
+    scenario.upgrade("a");
+    scenario.upgrade("b");
+    scenario.lead("a");
+    scenario.forge_hello("b", "a", |hello| hello.boot.count += 2);
+    scenario.upgrade("c");
+    scenario.advance(ELECTION);
+    assert!(!scenario.satisfies("a", has_raise));
+    scenario.await_rise();
 }
 
 /// BST-27
 #[test]
 fn a_member_that_hears_its_leader_learns_no_format_from_another_member() {
-    let it = MemberScenario::new(3);
-    it.upgrade("b");
-    it.lead("a");
+    let scenario = MemberScenario::new(3);
+    scenario.upgrade("b");
+    scenario.lead("a");
     for to in ["a", "b"] {
-        it.forge_hello("c", to, |hello| {
+        scenario.forge_hello("c", to, |hello| {
             hello.format = TRIAL_FORMAT;
             hello.formats = NEXT_RELEASE;
         });
     }
-    it.assert_held();
-    it.settle_with_voters("a b c");
+    scenario.assert_held();
+    scenario.settle_with_voters("a b c");
 }
 
 /// BST-26
 #[test]
 fn a_learner_with_the_old_release_holds_the_format() {
-    let it = MemberScenario::with(3, without_autopilot);
-    it.add_learner("a", "d");
-    ALL.into_iter().for_each(|name| it.upgrade(name));
-    it.assert_held();
-    it.upgrade("d");
-    it.await_rise();
+    let scenario = MemberScenario::with(3, without_autopilot);
+    scenario.add_learner("a", "d");
+    for name in ALL {
+        scenario.upgrade(name);
+    }
+    scenario.assert_held();
+    scenario.upgrade("d");
+    scenario.await_rise();
 }
 
-/// BST-26: The former leader sends its raise to the next one, after `c` has been rolled back.
+/// BST-26: The former leader sends its raise to the next leader, after `c` has been rolled back.
 #[test]
 fn an_earlier_announcement_of_the_old_release_cancels_the_raise() {
-    let it = MemberScenario::new(3);
-    it.propose_raise();
-    it.isolate("a").unwrap();
-    it.cut_and_drop("a", "b");
-    it.cut_and_drop("a", "c");
-    it.install("c", THIS_RELEASE, u8::MAX);
+    let scenario = MemberScenario::new(3);
+    scenario.propose_raise();
+    scenario.isolate("a").unwrap();
+    scenario.cut_and_drop("a", "b");
+    scenario.cut_and_drop("a", "c");
+    scenario.install("c", THIS_RELEASE, u8::MAX);
     let agrees = |core: &Core| core.machine().members().agree_to(TRIAL_FORMAT);
-    it.wait_until(|| it.satisfies("b", agrees));
-    it.wait_until(|| !it.satisfies("b", agrees));
-    assert!(!it.satisfies("b", has_raise));
-    it.heal();
-    it.wait_until(|| it.satisfies("b", has_raise));
-    it.assert_held();
-    it.settle_with_voters("a b c");
+    scenario.wait_until(|| scenario.satisfies("b", agrees));
+    scenario.wait_until(|| !scenario.satisfies("b", agrees));
+    assert!(!scenario.satisfies("b", has_raise));
+    scenario.heal();
+    scenario.wait_until(|| scenario.satisfies("b", has_raise));
+    scenario.assert_held();
+    scenario.settle_with_voters("a b c");
 }
 
 /// BST-27
 #[test]
 fn the_old_release_refuses_a_directory_after_the_rise() {
-    let it = MemberScenario::new(3);
-    it.upgrade_all();
+    let scenario = MemberScenario::new(3);
+    scenario.upgrade_all();
     // The first time only the snapshot has the new format, and then the identity file too.
     for _ in 0..2 {
-        it.assert_stops(
+        scenario.assert_stops(
             "a",
             THIS_RELEASE,
             "refuses",
             "format 2, but this program supports format 1",
         );
-        it.upgrade("a");
+        scenario.upgrade("a");
     }
-    it.settle_with_voters("a b c");
+    scenario.settle_with_voters("a b c");
 }
 
 /// BST-27
 #[test]
 fn the_old_release_refuses_a_raise_that_only_the_log_has() {
-    let it = MemberScenario::new(3);
-    it.upgrade("c");
+    let scenario = MemberScenario::new(3);
+    scenario.upgrade("c");
     // The snapshot worker of `c` never starts another job.
-    it.with_machine("c", |node| node.running_mut().unwrap().is_job_running = true).unwrap();
-    it.upgrade("a");
-    it.upgrade("b");
-    it.wait_until(|| it.satisfies("c", has_risen));
+    scenario.with_machine("c", |node| node.running_mut().unwrap().is_job_running = true).unwrap();
+    scenario.upgrade("a");
+    scenario.upgrade("b");
+    scenario.wait_until(|| scenario.satisfies("c", has_risen));
     // Later writes store the commit index.
-    it.put("c", 3);
-    it.kill("c");
-    assert!(!it.has_new_snapshot("c"));
-    let before = it.files("c");
-    it.assert_stops("c", THIS_RELEASE, "refuses", "the cluster has format 2");
-    assert!(it.files("c") == before, "the open has changed a file");
-    it.upgrade("c");
-    it.await_rise();
-    it.settle_with_voters("a b c");
+    scenario.put("c", 3);
+    scenario.kill("c");
+    assert!(!scenario.has_new_snapshot("c"));
+    let before = scenario.files("c");
+    scenario.assert_stops("c", THIS_RELEASE, "refuses", "the cluster has format 2");
+    assert!(scenario.files("c") == before, "the open has changed a file");
+    scenario.upgrade("c");
+    scenario.await_rise();
+    scenario.settle_with_voters("a b c");
 }
 
 /// BST-27
 #[test]
 fn the_old_release_halts_if_it_has_missed_the_raise() {
-    let it = MemberScenario::new(3);
-    let id = it.id_of("c");
-    it.rise_without_c();
-    it.assert_stops("c", THIS_RELEASE, "halts", "format 2, but this program supports format 1");
-    it.upgrade("c");
-    it.await_rise();
-    it.settle_with_voters("a b c");
-    assert_eq!(it.id_of("c"), id);
+    let scenario = MemberScenario::new(3);
+    let id = scenario.id_of("c");
+    scenario.rise_without_c();
+    scenario.assert_stops(
+        "c",
+        THIS_RELEASE,
+        "halts",
+        "format 2, but this program supports format 1",
+    );
+    scenario.upgrade("c");
+    scenario.await_rise();
+    scenario.settle_with_voters("a b c");
+    assert_eq!(scenario.id_of("c"), id);
 }
 
 /// BST-27
 #[test]
 fn an_upgrade_cannot_skip_a_format() {
-    let it = MemberScenario::new(3);
-    it.assert_stops("c", RELEASE_AFTER_NEXT, "refuses", "upgrade one release of quorate at a time");
-    it.deploy("c", THIS_RELEASE, u8::MAX);
-    it.settle_with_voters("a b c");
+    let scenario = MemberScenario::new(3);
+    scenario.assert_stops(
+        "c",
+        RELEASE_AFTER_NEXT,
+        "refuses",
+        "upgrade one release of quorate at a time",
+    );
+    scenario.deploy("c", THIS_RELEASE, u8::MAX);
+    scenario.settle_with_voters("a b c");
 }
 
 /// BST-27
 #[test]
 fn a_member_catches_up_with_the_raise_beside_the_release_after_next() {
-    let it = MemberScenario::new(3);
-    it.rise_without_c();
-    it.deploy("a", RELEASE_AFTER_NEXT, u8::MAX);
-    it.deploy("b", RELEASE_AFTER_NEXT, u8::MAX);
-    it.start_and_wait("c");
-    it.await_rise();
-    it.settle_with_voters("a b c");
+    let scenario = MemberScenario::new(3);
+    scenario.rise_without_c();
+    scenario.deploy("a", RELEASE_AFTER_NEXT, u8::MAX);
+    scenario.deploy("b", RELEASE_AFTER_NEXT, u8::MAX);
+    scenario.start_and_wait("c");
+    scenario.await_rise();
+    scenario.settle_with_voters("a b c");
 }
 
 /// BST-28
 #[test]
 fn a_replica_with_the_old_release_cannot_join() {
-    let it = MemberScenario::new(3);
-    it.upgrade_all();
-    it.join("d", "d").unwrap();
-    it.advance(ELECTION * 3);
-    it.assert_obstacle("d", "supports formats 1 to 2, has format 2");
-    it.assert_obstacle("d", "this program supports format 1");
-    assert!(it.files("d").values().all(Vec::is_empty));
-    assert_eq!(it.list("a").members.len(), 3);
-    it.upgrade("d");
-    it.await_rise();
-    it.await_ready("d");
-    it.settle_with_voters("a b c");
+    let scenario = MemberScenario::new(3);
+    scenario.upgrade_all();
+    scenario.join("d", "d").unwrap();
+    scenario.advance(ELECTION * 3);
+    scenario.assert_obstacle("d", "supports formats 1 to 2, has format 2");
+    scenario.assert_obstacle("d", "this program supports format 1");
+    assert!(scenario.files("d").values().all(Vec::is_empty));
+    assert_eq!(scenario.list("a").members.len(), 3);
+    scenario.upgrade("d");
+    scenario.await_rise();
+    scenario.await_ready("d");
+    scenario.settle_with_voters("a b c");
 }
 
 /// BST-28
 #[test]
 fn a_client_works_with_the_next_release_but_not_with_the_one_after() {
-    let it = MemberScenario::new(3);
-    let connect = || it.finish(it.connect("worker", Access::all()));
+    let scenario = MemberScenario::new(3);
+    let connect = || scenario.finish(scenario.connect("worker", Access::all()));
     let earlier = connect().unwrap();
-    it.upgrade_all();
+    scenario.upgrade_all();
     for store in [earlier, connect().unwrap()] {
-        it.block_on(store.put("client", "1")).unwrap().unwrap();
-        assert!(it.block_on(store.get("client")).unwrap().unwrap().kv.is_some());
+        scenario.block_on(store.put("client", "1")).unwrap().unwrap();
+        assert!(scenario.block_on(store.get("client")).unwrap().unwrap().kv.is_some());
     }
-    ALL.into_iter().for_each(|name| it.deploy(name, RELEASE_AFTER_NEXT, u8::MAX));
+    for name in ALL {
+        scenario.deploy(name, RELEASE_AFTER_NEXT, u8::MAX);
+    }
     let error = connect().map(drop).unwrap_err();
     assert!(error.is_unsupported_format(), "{error}");
     for range in ["the client supports format 1", "the member supports format 2"] {
@@ -350,12 +377,20 @@ fn a_backup_of_each_format_founds_a_cluster_of_that_format() {
     old.upgrade_all();
     let held = |config: Config| with_formats(config, NEXT_RELEASE).max_format(Format::FIRST.get());
     for (backup, format) in [(first, Format::FIRST), (old.backup("a").unwrap(), TRIAL_FORMAT)] {
-        let it = MemberScenario::build(Builder::new(Seed::new(8)).backup(backup).unfounded(), held);
-        it.finish(it.found("a").unwrap()).unwrap();
-        assert!(it.block_on(it.store("c").unwrap().get("key")).unwrap().unwrap().kv.is_some());
-        it.settle_with_voters("a b c");
+        let scenario =
+            MemberScenario::build(Builder::new(Seed::new(8)).backup(backup).unfounded(), held);
+        scenario.finish(scenario.found("a").unwrap()).unwrap();
+        assert!(
+            scenario
+                .block_on(scenario.store("c").unwrap().get("key"))
+                .unwrap()
+                .unwrap()
+                .kv
+                .is_some()
+        );
+        scenario.settle_with_voters("a b c");
         for name in ALL {
-            assert_eq!(it.inspect(name, Core::format), format, "{name}");
+            assert_eq!(scenario.inspect(name, Core::format), format, "{name}");
         }
     }
 }

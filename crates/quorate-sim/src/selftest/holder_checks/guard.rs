@@ -55,7 +55,7 @@ impl QueueGuard {
             Self::Lead(leadership) => {
                 let resigned = leadership.resign().timeout(timeout).await;
                 // A second call does nothing (REC-21).
-                drop(leadership.resign().timeout(timeout).await);
+                let _ = leadership.resign().timeout(timeout).await;
                 resigned
             }
         }

@@ -32,7 +32,9 @@ impl HolderChecks {
         self.cluster.clock().now() + (span - span / DRIFT_DIVISOR)
     }
 
-    /// Checks a job that a consumer has received. No two consumers rely on the guards of one job.
+    /// Checks a job that a consumer has received.
+    ///
+    /// Also records its guard, to check that no two consumers rely on the same job at once.
     pub(crate) fn check_delivered(
         &self,
         job: &DeliveredJob,
@@ -43,6 +45,7 @@ impl HolderChecks {
         let claim = self
             .check_jobs(|calls, replay| calls.check_delivered(&replay.jobs, job, now).map(Some));
         let (Some((lease, first_token)), Some(guard)) = (claim, guard) else { return };
+
         // A worker opens its own sessions, and closes them only after it has dropped its jobs.
         let (applied, term) = self.replay.lock().applied();
         self.leases.lock().begin_if_unknown(lease, applied, term);
@@ -52,10 +55,12 @@ impl HolderChecks {
 
     /// Runs the checks of jobs that need the complete log.
     pub(super) fn check_end_of_jobs(&self) {
-        if !self.cluster.shared.world.lock().nodes.iter().any(|node| node.may_fail_reads) {
+        if !self.cluster.shared.world.lock().machines.may_fail_reads() {
             self.check_jobs(|_, replay| JobCalls::check_no_value_lost(&replay.jobs));
         }
         let paths = self.check_jobs(|calls, replay| calls.check_end(&replay.jobs, &replay.model));
-        paths.into_iter().for_each(|path| self.cluster.record_rare_path(path));
+        for path in paths {
+            self.cluster.record_rare_path(path);
+        }
     }
 }

@@ -15,6 +15,7 @@ use quorate::members::MemberList;
 const TWIN_MACHINE: &str = "twin";
 
 impl Operator {
+    /// Causes one random physical event.
     pub(super) async fn cause_event(&mut self) -> Option<()> {
         let names = self.cluster.names();
         match self.rng.below(20) {
@@ -67,7 +68,10 @@ impl Operator {
         self.cluster.switch_off(&member.name).ok()?;
         let list = self.repair().await?;
         let is_removed = list.get(member.id).is_none();
-        is_removed.then(|| self.cluster.record_rare_path(RarePath::SilentMemberRemoved))
+        if is_removed {
+            self.cluster.record_rare_path(RarePath::SilentMemberRemoved);
+        }
+        Some(())
     }
 
     /// Makes a member leave the cluster.
@@ -75,7 +79,9 @@ impl Operator {
     /// The member stops even if its removal fails, so the operator picks only a member that the
     /// quorum does not need.
     async fn leave(&mut self) -> Option<()> {
-        (!self.plan.has_holders).then_some(())?;
+        if self.plan.has_holders {
+            return None;
+        }
         let member = self.pick_when(may_lose_disk).await?;
         self.set_activity(&format!("lets {} leave", member.name));
         self.cluster.clone().leave(&member.name, self.plan.election * 4).await.ok()?;
@@ -96,7 +102,9 @@ impl Operator {
     fn swap_addresses(&mut self, names: &[String]) -> Option<()> {
         let one = self.rng.pick(names)?;
         let other = self.rng.pick(names)?;
-        (one != other).then_some(())?;
+        if one == other {
+            return None;
+        }
         let address = |name| self.cluster.with_machine(name, |node| node.addresses[0].clone()).ok();
         let first = address(one)?;
         let second = address(other)?;
@@ -111,7 +119,10 @@ impl Operator {
     async fn duplicate_name(&mut self) -> Option<()> {
         let has_spare = |world: &World, node: &SimNode| {
             may_lose_disk(world, node)
-                && world.newest().is_some_and(|it| it.machine().members().target_voters() >= 3)
+                && world
+                    .machines
+                    .newest()
+                    .is_some_and(|core| core.machine().members().target_voters() >= 3)
         };
         let member = self.pick_when(has_spare).await?;
         self.set_activity(&format!("starts a twin of {}", member.name));
@@ -120,21 +131,27 @@ impl Operator {
         self.cluster.configure(TWIN_MACHINE, rename).ok()?;
         self.cluster.record_rare_path(RarePath::NameDuplicated);
         self.cluster.clock().sleep(self.rng.duration(Duration::ZERO, self.plan.election * 4)).await;
+
         let position = self.cluster.position(TWIN_MACHINE).ok()?;
         let may_stop = |world: &World| {
-            let twin = world.nodes[position].id;
-            is_idle(world) && world.has_quorum_of(|it| it.id != twin && !it.is_damaged)
+            let twin = world.machines[position].id;
+            is_idle(world)
+                && world.machines.has_quorum_of(|node| node.id != twin && !node.is_damaged)
         };
-        // A member never finds damage in a file that it does not read, so the operator wipes it.
+        // A member never finds damage in a file that it does not read, so the operator wipes that
+        // member's disk.
         let damaged = |world: &World| {
-            let has_spare = is_idle(world) && world.has_quorum_of(|it| !it.is_damaged);
-            let is_other = |it: &SimNode| it.name != TWIN_MACHINE && it.can_run();
-            let node = world.nodes.iter().find(|it| has_spare && it.is_damaged && is_other(it));
-            node.map(|it| it.name.clone())
+            let has_spare = is_idle(world) && world.machines.has_quorum_of(|node| !node.is_damaged);
+            let is_other = |node: &SimNode| node.name != TWIN_MACHINE && node.can_run();
+            let node =
+                world.machines.iter().find(|node| has_spare && node.is_damaged && is_other(node));
+            node.map(|node| node.name.clone())
         };
         while !may_stop(&self.world()) {
             let name = damaged(&self.world());
-            name.map_or(Some(()), |name| self.restart_empty(&name))?;
+            if let Some(name) = name {
+                self.restart_empty(&name)?;
+            }
             if self.wipe_halted().await.is_none() {
                 break;
             }
@@ -145,22 +162,28 @@ impl Operator {
     /// Restarts one machine after the other with an empty disk, and waits only for readiness.
     async fn update_in_turn(&mut self) -> Option<()> {
         let list = self.repair().await?;
-        (list.target_voters >= 3 && list.members.len() >= 3).then_some(())?;
-        let is_ready = |node: &SimNode| node.core().is_some_and(|it| it.status().is_ready);
+        if list.target_voters < 3 || list.members.len() < 3 {
+            return None;
+        }
+        let is_ready = |node: &SimNode| node.core().is_some_and(|core| core.status().is_ready);
         for name in self.cluster.names() {
             self.set_activity(&format!("waits until all are ready, to update {name}"));
-            while !self.world().nodes.iter().filter(|it| !it.is_retired()).all(is_ready) {
+            while !self.world().machines.iter().filter(|node| !node.is_retired()).all(is_ready) {
                 self.wipe_halted().await?;
             }
+
             let mut world = self.world();
             // Stop the update if a disk is damaged. A node reports that it is ready until it reads
             // the damaged data.
-            let has_damage = world.nodes.iter().any(|it| it.is_damaged && it.can_run());
-            (world.faults_enabled && !has_damage).then_some(())?;
-            if !world.has_quorum_of(|other| other.name != name) {
-                world.fail(format!("invariant 16: all are ready, but the quorum needs {name}"));
+            let has_damage = world.machines.iter().any(|node| node.is_damaged && node.can_run());
+            if !world.faults.is_enabled || has_damage {
+                return None;
+            }
+            if !world.machines.has_quorum_of(|other| other.name != name) {
+                world.cx.fail(format!("invariant 16: all are ready, but the quorum needs {name}"));
             }
             drop(world);
+
             self.cluster.record_rare_path(RarePath::RollingUpdate);
             self.restart_empty(&name)?;
         }
@@ -169,9 +192,15 @@ impl Operator {
 
     /// Wipes and restarts a node that has refused to heal, if there is one, and waits a moment.
     pub(super) async fn wipe_halted(&mut self) -> Option<()> {
-        let halted =
-            self.world().nodes.iter().find(|it| needs_empty_disk(it)).map(|it| it.name.clone());
-        halted.map_or(Some(()), |name| self.restart_empty(&name))?;
+        let halted = self
+            .world()
+            .machines
+            .iter()
+            .find(|node| needs_empty_disk(node))
+            .map(|node| node.name.clone());
+        if let Some(name) = halted {
+            self.restart_empty(&name)?;
+        }
         self.pause().await
     }
 
@@ -182,6 +211,7 @@ impl Operator {
         let count = self.cluster.names().len();
         self.set_activity(&format!("sets the number of voters to {count}"));
         self.call_with_retries(None, |members| members.set_voters(count)).await?;
-        self.repair().await.map(drop)
+        self.repair().await?;
+        Some(())
     }
 }

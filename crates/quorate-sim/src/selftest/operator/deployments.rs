@@ -21,15 +21,18 @@ impl Operator {
         while !is_calm(&self.world()) {
             self.pause().await?;
         }
-        // The reports of a full disk must expire.
+        // Wait until all reports of a full disk have expired.
         self.cluster.clock().sleep(self.plan.election * 3).await;
         self.deploy().await?;
-        self.repair().await.map(drop)
+        self.repair().await?;
+        Some(())
     }
 
     pub(super) async fn deploy(&mut self) -> Option<()> {
         // A close ends the sessions of its member.
-        (!self.plan.has_holders).then_some(())?;
+        if self.plan.has_holders {
+            return None;
+        }
         let is_strict = is_calm(&self.world());
         self.repair().await?;
         let old = self.cluster.names();
@@ -71,8 +74,8 @@ impl Operator {
             names.push(name);
         }
         self.set_activity(&format!("starts {names:?}, and waits until all are ready"));
-        let is_ready = |node: &SimNode| node.core().is_some_and(|it| it.status().is_ready);
-        while !self.world().nodes.iter().filter(|it| !it.is_retired()).all(is_ready) {
+        let is_ready = |node: &SimNode| node.core().is_some_and(|core| core.status().is_ready);
+        while !self.world().machines.iter().filter(|node| !node.is_retired()).all(is_ready) {
             self.wipe_halted().await?;
         }
         Some(names)
@@ -83,7 +86,10 @@ impl Operator {
         self.start_again(names);
     }
 
-    /// Closes replicas for good. If one of them has kept its vote, all of them start again.
+    /// Closes replicas for good. If any replica keeps its vote, all start again.
+    ///
+    /// If `is_strict` and enough standbys exist, a replica that keeps its vote fails the run.
+    /// Returns `Some` only if several voters have handed their votes over.
     async fn retire_group(&mut self, names: &[String], is_strict: bool) -> Option<()> {
         let list = self.list().await?;
         let count = |role, is_closing| {
@@ -93,8 +99,9 @@ impl Operator {
         let voters = count(MemberRole::Voter, true);
         let must_hand_over = is_strict && count(MemberRole::Standby, false) >= voters;
         self.close_group(names).await;
-        // The others may learn of the last change a moment later. A silent voter keeps its vote for
-        // longer than this.
+
+        // The other members may learn of the last change a moment later. The wait is too short for
+        // the autopilot to take the vote from a silent voter.
         let until = self.cluster.clock().now() + self.plan.election;
         while !has_handed_over(&self.world(), names, is_strict) {
             if self.cluster.clock().now() > until {
@@ -106,13 +113,18 @@ impl Operator {
             }
             self.cluster.clock().sleep(self.plan.election / 50).await;
         }
-        (voters > 1).then(|| self.cluster.record_rare_path(RarePath::VotesHandedOver))
+        if voters <= 1 {
+            return None;
+        }
+        self.cluster.record_rare_path(RarePath::VotesHandedOver);
+        Some(())
     }
 
     /// Closes replicas at the same time, or at random intervals, and waits until all have ended.
     async fn close_group(&mut self, names: &[String]) {
         self.set_activity(&format!("closes {names:?}"));
         let election = self.plan.election;
+        // Each task holds a clone until its member has ended.
         let closing = Arc::new(());
         let spread = [Duration::ZERO, election / 20, election][self.rng.position(3)];
         for name in names {
@@ -120,9 +132,11 @@ impl Operator {
             let name = name.clone();
             let closing = Arc::clone(&closing);
             self.cluster.spawn(async move {
-                // A member that is down cannot close.
-                let closed = cluster.clone().close(&name, election * CLOSE_ELECTIONS).await;
-                drop((closed.or_else(|_| cluster.switch_off(&name)), closing));
+                if cluster.clone().close(&name, election * CLOSE_ELECTIONS).await.is_err() {
+                    // A member that is down cannot close, so switch its machine off.
+                    let _ = cluster.switch_off(&name);
+                }
+                drop(closing);
             });
             self.cluster.clock().sleep(self.rng.duration(Duration::ZERO, spread)).await;
         }
@@ -133,18 +147,25 @@ impl Operator {
 
     fn start_again(&self, names: &[String]) {
         self.set_activity(&format!("starts {names:?} again"));
-        names.iter().for_each(|name| drop(self.cluster.start(name)));
+        for name in names {
+            // `repair` handles a member that cannot start.
+            let _ = self.cluster.start(name);
+        }
     }
 }
 
+/// Returns whether the faults have ended, and none of their effects remains.
 fn is_calm(world: &World) -> bool {
-    let has_faults = world.faults_enabled || world.has_full_disk() || !world.is_unblocked();
-    !has_faults && world.now >= world.delayed_until
+    let has_faults =
+        world.faults.is_enabled || world.machines.has_full_disk() || !world.is_unblocked();
+    !has_faults && world.cx.now >= world.faults.delayed_until
 }
 
 /// Returns whether none of these members votes, and the others have a quorum.
 fn has_handed_over(world: &World, names: &[String], is_calm: bool) -> bool {
-    let Some(members) = world.newest().map(|core| core.machine().members()) else { return false };
+    let Some(members) = world.machines.newest().map(|core| core.machine().members()) else {
+        return false;
+    };
     members.iter().all(|member| member.learner || !names.contains(&member.name))
-        && (is_calm || (is_idle(world) && world.has_quorum_of(|node| !node.is_damaged)))
+        && (is_calm || (is_idle(world) && world.machines.has_quorum_of(|node| !node.is_damaged)))
 }

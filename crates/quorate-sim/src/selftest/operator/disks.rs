@@ -4,7 +4,6 @@ use super::Operator;
 use crate::coverage::RarePath;
 use crate::node::SimNode;
 use crate::world::World;
-use crate::world::machines::running_members;
 use quorate::internals::{Core, RaftRole};
 use quorate::members::MemberInfo;
 
@@ -30,13 +29,13 @@ impl Operator {
     /// The other members detect the old copy from state that is only in their memory, so crashes
     /// are suspended until the copy is detected.
     pub(super) async fn restore(&mut self) -> Option<()> {
-        let member =
-            self.pick_when(|world, it| may_lose_disk(world, it) && has_stored_members(world, it));
+        let member = self
+            .pick_when(|world, node| may_lose_disk(world, node) && has_stored_members(world, node));
         let member = member.await?;
         let copy = self.cluster.copy_disk(&member.name).ok()?;
         let (last, version) = {
             let world = self.world();
-            let core = world.machine_of(member.id)?.core()?;
+            let core = world.machines.machine_of(member.id)?.core()?;
             (core.inspect()?.last().index, core.machine().members().version())
         };
         self.set_activity(&format!("copies the disk of {}", member.name));
@@ -44,25 +43,33 @@ impl Operator {
             self.restart(&member.name);
         }
         self.call_with_retries(None, |members| members.may_stop(member.id)).await;
+
+        // Wait until all other members know that the member had more entries than the copy has.
         let is_recognized = |world: &World, node: &SimNode| {
             let knows = |(machine, other): (_, &Core)| {
                 (machine == node.id || other.inspector().acknowledged_by(member.id) > last)
                     && other.machine().members().version() == version
             };
-            may_lose_disk(world, node) && running_members(&world.nodes).all(knows)
+            may_lose_disk(world, node) && world.machines.running_members().all(knows)
         };
         self.wait_for(&member, is_recognized).await?;
+
         self.set_activity(&format!("restores the disk of {}", member.name));
         self.cluster.restore_disk(&member.name, &copy).ok()?;
         self.cluster.record_rare_path(RarePath::DiskRestored);
         self.start_without_data(&member)?;
-        self.world().suspends_crashes = true;
-        self.world().nodes.iter().for_each(|node| node.disk.clear_faults());
+
+        self.world().faults.suspends_crashes = true;
+        for node in self.world().machines.iter() {
+            node.disk.clear_faults();
+        }
         let is_waiting = |node: &mut SimNode| node.can_run() && node.member == member.id;
-        while self.cluster.with_machine(&member.name, is_waiting).ok()?
-            && self.pause().await.is_some()
-        {}
-        self.world().suspends_crashes = false;
+        while self.cluster.with_machine(&member.name, is_waiting).ok()? {
+            if self.pause().await.is_none() {
+                break;
+            }
+        }
+        self.world().faults.suspends_crashes = false;
         Some(())
     }
 
@@ -82,11 +89,12 @@ impl Operator {
     ) -> Option<MemberInfo> {
         let list = self.repair().await?;
         let member = self.rng.pick(&list.members)?;
-        let is_current = |it: &Core| it.machine().members().version() == list.version;
+        let is_current = |core: &Core| core.machine().members().version() == list.version;
         let holds = |world: &World, node: &SimNode| {
-            world.newest().is_some_and(is_current) && condition(world, node)
+            world.machines.newest().is_some_and(is_current) && condition(world, node)
         };
-        self.wait_for(member, holds).await.map(|()| member.clone())
+        self.wait_for(member, holds).await?;
+        Some(member.clone())
     }
 
     /// Waits for some time until a member meets a condition while no change is in progress.
@@ -96,7 +104,8 @@ impl Operator {
         condition: impl Fn(&World, &SimNode) -> bool,
     ) -> Option<()> {
         let holds = |world: &World| {
-            is_idle(world) && world.machine_of(member.id).is_some_and(|it| condition(world, it))
+            is_idle(world)
+                && world.machines.machine_of(member.id).is_some_and(|node| condition(world, node))
         };
         for _ in 0..MAX_CONDITION_CHECKS {
             if holds(&self.world()) {
@@ -110,25 +119,29 @@ impl Operator {
 
 /// Returns whether no member is down and the leader has no unapplied entry or pending change.
 pub(super) fn is_idle(world: &World) -> bool {
-    let replicas = || world.nodes.iter().filter_map(SimNode::core);
+    let replicas = || world.machines.iter().filter_map(SimNode::core);
     let term = replicas().map(Core::term).max();
     let is_idle_leader = |core: &Core| {
         let status = core.status();
-        (status.role, Some(status.term), status.applied)
-            == (RaftRole::Leader, term, status.last_index)
+        core.role() == RaftRole::Leader
+            && Some(status.raft.term) == term
+            && status.raft.applied == status.raft.last_index
             && core.machine().members().pending().is_none()
     };
-    !world.is_any_down() && replicas().any(is_idle_leader)
+    !world.machines.is_any_down() && replicas().any(is_idle_leader)
 }
 
 /// Returns whether the disk of `node` is intact, and the other intact disks form a quorum.
 pub(super) fn may_lose_disk(world: &World, node: &SimNode) -> bool {
-    !node.is_damaged && world.has_quorum_of(|other| other.id != node.id && !other.is_damaged)
+    !node.is_damaged
+        && world.machines.has_quorum_of(|other| other.id != node.id && !other.is_damaged)
 }
 
 /// Returns whether a member would open with the newest member list, even after a power loss.
 pub(super) fn has_stored_members(world: &World, node: &SimNode) -> bool {
-    let (Some(running), Some(newest)) = (node.running(), world.newest()) else { return false };
+    let (Some(running), Some(newest)) = (node.running(), world.machines.newest()) else {
+        return false;
+    };
     let stored = running.driver.core.inspect().map(|view| view.log.written_hard_state.commit);
     running.writing.is_none()
         && running.queues.writes.is_empty()

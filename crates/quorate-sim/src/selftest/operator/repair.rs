@@ -14,7 +14,8 @@ enum Repair {
     Replace(MemberInfo),
     /// This replacement was demoted, so it replaces the old voter only after a call to `promote`.
     Promote(NodeId),
-    /// The node on this machine is not a member and cannot find out, so the operator stops it.
+    /// The node on this machine was removed but cannot learn of its removal, so the operator stops
+    /// it.
     SwitchOff(usize),
     /// The node on this machine refuses to heal a second time, so the operator wipes its disk.
     Wipe(String),
@@ -33,15 +34,17 @@ impl Operator {
                 None => return Some(list),
                 Some(Repair::Await(event)) => self.set_activity(&format!("waits until {event}")),
                 Some(Repair::Replace(lost)) => {
-                    let spare = self.unused_machine(&list).filter(|_| self.rng.chance(500_000));
-                    let (name, address) = spare.unwrap_or((lost.name, lost.address));
+                    let (name, address) = match self.unused_machine(&list) {
+                        Some(spare) if self.rng.chance(500_000) => spare,
+                        _ => (lost.name, lost.address),
+                    };
                     self.replace(lost.id, &name, &address).await;
                 }
                 Some(Repair::Promote(id)) => {
                     self.set_activity(&format!("promotes the replacement {id}"));
                     self.call_with_retries(None, |members| members.promote(id)).await;
                 }
-                Some(Repair::SwitchOff(position)) => self.world().switch_off(position),
+                Some(Repair::SwitchOff(position)) => self.world().stopper().switch_off(position),
                 Some(Repair::Wipe(name)) => self.restart_empty(&name)?,
                 Some(Repair::AddMachine) => self.add_machine(&list)?,
             }
@@ -50,27 +53,30 @@ impl Operator {
     }
 }
 
+/// Returns the next step in a cluster without the autopilot, or `None` if no change is incomplete.
 fn next_repair(world: &World, list: &MemberList) -> Option<Repair> {
-    let is_running = |member: &MemberInfo| world.machine_of(member.id).is_some();
+    let is_running = |member: &MemberInfo| world.machines.machine_of(member.id).is_some();
     let is_coming = |member: &MemberInfo| {
-        let is_there = |it: &SimNode| it.name == member.name && claims(it, &member.address);
-        is_running(member) || world.nodes.iter().any(|node| node.can_run() && is_there(node))
+        let is_there = |node: &SimNode| node.name == member.name && claims(node, &member.address);
+        is_running(member) || world.machines.iter().any(|node| node.can_run() && is_there(node))
     };
     let is_being_replaced = |old: &MemberInfo| {
         list.members.iter().any(|new| new.replaces == Some(old.id) && is_coming(new))
     };
-    let is_lost = |it: &&MemberInfo| {
-        it.role != MemberRole::Invited && !is_coming(it) && !is_being_replaced(it)
+    let is_lost = |member: &&MemberInfo| {
+        member.role != MemberRole::Invited && !is_coming(member) && !is_being_replaced(member)
     };
     if let Some(lost) = list.members.iter().find(is_lost) {
         return Some(Repair::Replace(lost.clone()));
     }
-    let is_demoted = |it: &&MemberInfo| {
-        it.replaces.is_some() && it.promotion_delay == Some(PromotionDelay::Manual)
+
+    let is_demoted = |member: &&MemberInfo| {
+        member.replaces.is_some() && member.promotion_delay == Some(PromotionDelay::Manual)
     };
     if let Some(demoted) = list.members.iter().find(is_demoted) {
         return Some(Repair::Promote(demoted.id));
     }
+
     for member in &list.members {
         let event = match member.promotion_delay {
             Some(PromotionDelay::NotStarted) => "uses its invitation, or that expires",
@@ -82,9 +88,10 @@ fn next_repair(world: &World, list: &MemberList) -> Option<Repair> {
         };
         return Some(Repair::Await(format!("{} {event}", member.name)));
     }
-    let mut running = world.nodes.iter().enumerate().filter(|(_, node)| node.can_run());
+
+    let mut running = world.machines.iter().enumerate().filter(|(_, node)| node.can_run());
     let (position, removed) = running.find(|(_, node)| list.get(node.member).is_none())?;
-    let has_data = !world.lost.contains(&removed.member);
+    let has_data = !world.machines.lost.contains(&removed.member);
     Some(if has_data && (removed.running().is_none() || knows_a_member(world, list, removed)) {
         Repair::Await(format!("the removed member {} halts", removed.name))
     } else {
@@ -94,18 +101,20 @@ fn next_repair(world: &World, list: &MemberList) -> Option<Repair> {
 
 /// Returns the next step towards a cluster in which exactly the machines in use are members.
 fn next_physical_repair(world: &World, list: &MemberList) -> Option<Repair> {
-    if let Some(node) = world.nodes.iter().find(|node| needs_empty_disk(node)) {
+    if let Some(node) = world.machines.iter().find(|node| needs_empty_disk(node)) {
         return Some(Repair::Wipe(node.name.clone()));
     }
-    let mut in_use = world.nodes.iter().filter(|node| node.can_run());
-    let dead = list.members.iter().find(|member| world.machine_of(member.id).is_none());
+
+    let mut in_use = world.machines.iter().filter(|node| node.can_run());
+    let dead = list.members.iter().find(|member| world.machines.machine_of(member.id).is_none());
     let has_machine = |dead: &MemberInfo| in_use.clone().any(|node| node.name == dead.name);
-    if dead.is_some_and(|it| !has_machine(it)) && in_use.clone().count() < list.target_voters {
+    if dead.is_some_and(|dead| !has_machine(dead)) && in_use.clone().count() < list.target_voters {
         return Some(Repair::AddMachine);
     }
+
     let has_role = |node: &SimNode| {
-        let member = list.get(node.member).filter(|_| !world.lost.contains(&node.member));
-        member.is_some_and(|it| it.has_final_role && node.has_address(&it.address))
+        let member = list.get(node.member).filter(|_| !world.machines.lost.contains(&node.member));
+        member.is_some_and(|member| member.has_final_role && node.has_address(&member.address))
     };
     let voters = list.members.iter().filter(|member| member.role == MemberRole::Voter).count();
     if list.members.len() >= list.target_voters && voters != list.target_voters {
@@ -132,9 +141,9 @@ pub(super) fn claims(node: &SimNode, address: &str) -> bool {
 
 /// Returns whether a running member knows the id and the address of a current member.
 fn knows_a_member(world: &World, list: &MemberList, node: &SimNode) -> bool {
-    let running = node.running().filter(|it| it.driver.core.inspector().is_member());
+    let running = node.running().filter(|process| process.driver.core.inspector().is_member());
     let peers = running.into_iter().flat_map(|running| &running.queues.peers);
-    peers
-        .filter(|(id, _)| list.get(**id).is_some())
-        .any(|(id, address)| world.machine_of(*id).is_some_and(|it| it.has_address(address)))
+    peers.filter(|(id, _)| list.get(**id).is_some()).any(|(id, address)| {
+        world.machines.machine_of(*id).is_some_and(|peer| peer.has_address(address))
+    })
 }

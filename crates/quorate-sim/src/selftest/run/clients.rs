@@ -1,4 +1,4 @@
-//! Runs with clients that are no members: their faults, and the checks after the faults.
+//! Runs with clients that are not members: their faults, and the checks after the faults.
 
 use std::time::Duration;
 
@@ -52,12 +52,14 @@ pub(super) fn check_recovery(
     if !endpoints.cluster.run_until(bound, |_| endpoints.clients().is_some())? {
         endpoints.cluster.fail(format!("a client cannot connect {bound:?} after the last fault"));
     }
+
     let mut clients = endpoints.clients().into_iter().flatten();
     let deadline = endpoints.cluster.clock().now() + settings.election * RECOVERY_ELECTIONS;
     clients.try_for_each(|client| check_serves(recorder, &client.name, &client.store, deadline))
 }
 
-/// Returns whether the cluster may have forgotten a client while that was repeating this call.
+/// Returns whether the cluster may have forgotten a client while the client was repeating this
+/// call.
 pub(super) fn may_be_forgotten(
     caller: &CheckedCaller,
     name: &str,
@@ -74,5 +76,7 @@ pub(super) fn may_be_forgotten(
 /// Counts the rare paths that the replay has found.
 pub(super) fn record_paths(endpoints: &Endpoints) {
     let paths = std::mem::take(&mut endpoints.replay.lock().clients.paths);
-    paths.into_iter().for_each(|path| endpoints.cluster.record_rare_path(path));
+    for path in paths {
+        endpoints.cluster.record_rare_path(path);
+    }
 }

@@ -71,17 +71,19 @@ impl Founding {
         if self.method == FoundingMethod::Prepared {
             return Ok(());
         }
+
         let mut rng = SimRng::for_component(cluster.seed(), "founders");
         let mut names = cluster.names();
         let mut world = cluster.shared.world.lock();
-        world.is_founding = true;
+        world.faults.is_founding = true;
         for position in 0..self.members {
             if rng.chance(200_000) {
-                world.crash(position, false);
-                world.open_after(position, rng.duration(Duration::ZERO, duration / 2));
+                let downtime = rng.duration(Duration::ZERO, duration / 2);
+                world.injector().restart(position, false, downtime);
             }
         }
         drop(world);
+
         let founders = if let FoundingMethod::Calls(count) = self.method { count } else { 0 };
         for _ in 0..founders {
             let name = names.swap_remove(rng.position(names.len()));
@@ -93,9 +95,10 @@ impl Founding {
 
     /// Calls `found` repeatedly until the founding is complete. Most calls are refused.
     async fn call_found(self, cluster: Cluster, name: String) {
-        while cluster.shared.world.lock().is_founding {
+        while cluster.shared.world.lock().faults.is_founding {
             if let Ok(call) = cluster.found(&name) {
-                drop(call.await);
+                // `watch` detects when the founding is complete.
+                let _ = call.await;
             }
             cluster.clock().sleep(self.election).await;
         }
@@ -104,16 +107,18 @@ impl Founding {
     /// Marks the founding as complete once all replicas are voters of an open cluster.
     async fn watch(self, cluster: Cluster) {
         let votes =
-            |node: &SimNode| node.core().is_some_and(|it| is_open(it) && has_final_role(it));
-        while !cluster.shared.world.lock().nodes.iter().all(votes) {
+            |node: &SimNode| node.core().is_some_and(|core| is_open(core) && has_final_role(core));
+        while !cluster.shared.world.lock().machines.iter().all(votes) {
             cluster.clock().sleep(self.election / 4).await;
         }
+
         let mut world = cluster.shared.world.lock();
-        world.is_founding = false;
-        let mut clusters = world.nodes.iter().filter_map(|it| Some(it.core()?.address().cluster));
+        world.faults.is_founding = false;
+        let mut clusters =
+            world.machines.iter().filter_map(|node| Some(node.core()?.address().cluster));
         let first = clusters.next();
         if clusters.any(|other| Some(other) != first) {
-            world.fail("invariant 10: two clusters have opened".to_owned());
+            world.cx.fail("invariant 10: two clusters have opened".to_owned());
         }
     }
 }
@@ -121,9 +126,12 @@ impl Founding {
 /// Checks that all replicas become voters soon after the faults have ended.
 pub(super) fn wait_for_members(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
     let bound = settings.election * MEMBER_CHANGE_ELECTIONS;
-    if !cluster.run_until(bound, |it| !it.shared.world.lock().is_founding)? {
-        let state = |node: &SimNode| Some(node.core()?.status()).map(|it| (it.state, it.obstacle));
-        let states = Vec::from_iter(cluster.shared.world.lock().nodes.iter().map(state));
+    if !cluster.run_until(bound, |cluster| !cluster.shared.world.lock().faults.is_founding)? {
+        let state = |node: &SimNode| {
+            let status = node.core()?.status();
+            Some((status.state, status.obstacle))
+        };
+        let states = Vec::from_iter(cluster.shared.world.lock().machines.iter().map(state));
         cluster.fail(format!(
             "invariant 17: the founding is incomplete {bound:?} after the faults: {states:?}"
         ));

@@ -53,6 +53,7 @@ pub(super) fn check_after_faults(
         leases.set_unreliable_clocks(false);
     }
     drop(leases);
+
     expiry::check_expiry(cluster, settings, checks)?;
     let leftover = retry_until_none(cluster, settings, || checks.find_queue_entry())?;
     if let Some(key) = leftover.filter(|_| cluster.remaining_ttls().is_empty()) {
@@ -75,8 +76,10 @@ fn check_sessions(
 ) -> Result<(), Failure> {
     let cluster = &endpoints.cluster;
     let mut participants = Vec::new();
-    // The first and the last participant do the most, so they are clients if there are enough.
-    let mut clients = endpoints.clients().into_iter().flatten().map(|it| (it.name, it.store));
+    // The first and the last participant make the most calls. Use clients for both, if the run has
+    // enough clients.
+    let mut clients =
+        endpoints.clients().into_iter().flatten().map(|client| (client.name, client.store));
     let with_store = |name: String| cluster.store(&name).ok().map(|store| (name, store));
     let members = cluster.names().into_iter().filter_map(with_store);
     for (name, store) in clients.next().into_iter().chain(members).chain(clients) {
@@ -86,7 +89,9 @@ fn check_sessions(
             Err(error) => cluster.fail(format!("REC-1: {name} cannot open a session: {error}")),
         }
     }
-    let ttl = participants.iter().map(|it| it.session.ttl()).max().unwrap_or_default();
+
+    let ttl =
+        participants.iter().map(|participant| participant.session.ttl()).max().unwrap_or_default();
     let begun = cluster.clock().now();
     if let (Some(one), Some(other)) = (participants.first(), participants.last()) {
         cleanup::check_cleanup(cluster, settings, checks, one, other)?;
@@ -97,16 +102,20 @@ fn check_sessions(
         participants::check_priority(cluster, settings, one, other)?;
         participants::check_observers(cluster, settings, checks, other)?;
     }
+
     let took = cluster.clock().now().saturating_sub(begun);
     cluster.run_for((ttl * KEPT_TTLS).saturating_sub(took))?;
     if let Some(Participant { session: lost, .. }) =
-        participants.iter().find(|it| it.session.is_lost())
+        participants.iter().find(|participant| participant.session.is_lost())
     {
         cluster.fail(format!("REC-1: a session was lost without a fault: {lost:?}"));
     }
+
     drop(participants);
     let left = || cluster.remaining_ttls().first().map(|(lease, _)| *lease);
-    if let Some(lease) = retry_until_none(cluster, settings, || left().map(|it| it.to_string()))? {
+    if let Some(lease) =
+        retry_until_none(cluster, settings, || left().map(|lease| lease.to_string()))?
+    {
         cluster.fail(format!("REC-3: lease {lease} still exists after its session was dropped"));
     }
     cluster.failure().map_or(Ok(()), Err)

@@ -22,7 +22,7 @@ use crate::world::World;
 use quorate::internals::{Core, Member, NEXT_RELEASE, TRIAL_FORMAT, with_formats};
 use quorate::{Config, Format, FormatRange};
 
-/// The value of `max_format` that holds nothing back.
+/// The value of `max_format` that allows every format.
 const NO_LIMIT: u8 = u8::MAX;
 
 /// How often per election timeout a rollback looks for the moment of the raise.
@@ -73,6 +73,7 @@ impl Rollout {
             }
             self.rest(self.pause).await;
         }
+
         if self.rng.chance(500_000) {
             self.upgrade_new_replicas();
         }
@@ -86,6 +87,7 @@ impl Rollout {
                 self.roll_back_one();
             }
         }
+
         self.upgrade_new_replicas();
         while !self.is_complete() {
             self.upgrade_one(NO_LIMIT);
@@ -96,35 +98,40 @@ impl Rollout {
     /// Upgrades a random machine. Returns false if there is none to upgrade now.
     fn upgrade_one(&mut self, max_format: u8) -> bool {
         let mut world = self.cluster.shared.world.lock();
-        let has_risen = world.newest().is_some_and(has_risen);
+        let has_risen = world.machines.newest().is_some_and(has_risen);
         let is_due = |position: &usize| {
-            let node = &world.nodes[*position];
-            // The operator may wait for this node, and such a node knows nothing that must be kept.
+            let node = &world.machines[*position];
+            // Upgrade a stranded node even while crashes are suspended. The operator may be waiting
+            // for it, and it has no state in memory that must be kept.
             let is_stranded =
                 node.format_error.is_some() || (has_risen && node.settings.formats != NEXT_RELEASE);
-            !is_upgraded(node, max_format) && (is_stranded || !world.suspends_crashes)
+            !is_upgraded(node, max_format) && (is_stranded || !world.faults.suspends_crashes)
         };
-        let due: Vec<usize> = (0..world.nodes.len()).filter(is_due).collect();
+        let due: Vec<usize> = (0..world.machines.len()).filter(is_due).collect();
         let Some(&position) = self.rng.pick(&due) else { return false };
-        world.install(position, NEXT_RELEASE, max_format);
+        world.stopper().install(position, NEXT_RELEASE, max_format);
         true
     }
 
     fn roll_back_one(&mut self) {
         let mut world = self.cluster.shared.world.lock();
-        let position = self.rng.position(world.nodes.len());
-        let node = &world.nodes[position];
-        if node.settings.formats == NEXT_RELEASE && node.can_run() && !world.suspends_crashes {
-            world.install(position, FormatRange::SUPPORTED, NO_LIMIT);
-            world.coverage.hit(RarePath::RolledBack);
+        let position = self.rng.position(world.machines.len());
+        let node = &world.machines[position];
+        if node.settings.formats == NEXT_RELEASE && node.can_run() && !world.faults.suspends_crashes
+        {
+            world.stopper().install(position, FormatRange::SUPPORTED, NO_LIMIT);
+            world.cx.coverage.hit(RarePath::RolledBack);
         }
     }
 
-    /// Waits for a while until all members have agreed, and then for about two ticks at most.
+    /// Waits until about the moment at which the format rises.
+    ///
+    /// Waits up to four election timeouts for all members to announce the new format, and then for
+    /// a random time of up to about two ticks.
     async fn approach_raise(&mut self) {
         let agrees = |core: &Core| core.machine().members().agree_to(TRIAL_FORMAT);
         for _ in 0..POLLS_PER_ELECTION * 4 {
-            let has_agreed = self.cluster.shared.world.lock().newest().is_some_and(agrees);
+            let has_agreed = self.cluster.shared.world.lock().machines.newest().is_some_and(agrees);
             if has_agreed {
                 break;
             }
@@ -136,14 +143,14 @@ impl Rollout {
     /// Lets all later replicas start with the next release.
     fn upgrade_new_replicas(&self) {
         let mut world = self.cluster.shared.world.lock();
-        let configure = std::mem::replace(&mut world.configure, Box::new(|config| config));
-        world.configure = Box::new(move |config: Config| {
+        let configure = std::mem::replace(&mut world.machines.configure, Box::new(|config| config));
+        world.machines.configure = Box::new(move |config: Config| {
             with_formats(configure(config), NEXT_RELEASE).max_format(NO_LIMIT)
         });
     }
 
     fn is_complete(&self) -> bool {
-        self.cluster.shared.world.lock().nodes.iter().all(|node| is_upgraded(node, NO_LIMIT))
+        self.cluster.shared.world.lock().machines.iter().all(|node| is_upgraded(node, NO_LIMIT))
     }
 
     async fn rest(&mut self, longest: Duration) {
@@ -176,10 +183,10 @@ pub(super) fn wait_for_rollout(
 /// Checks that the format rises soon, unless a member or a voter is missing.
 pub(super) fn check_rise(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
     let bound = settings.election * RECOVERY_ELECTIONS;
-    if !cluster.run_until(bound, |it| !is_raise_due(&it.shared.world.lock()))? {
+    if !cluster.run_until(bound, |cluster| !is_raise_due(&cluster.shared.world.lock()))? {
         cluster.fail(format!("BST-26: the format has not risen {bound:?} after the upgrade"));
     }
-    let is_risen = cluster.shared.world.lock().newest().is_some_and(has_risen);
+    let is_risen = cluster.shared.world.lock().machines.newest().is_some_and(has_risen);
     if is_risen {
         cluster.record_rare_path(RarePath::FormatRisen);
     }
@@ -187,13 +194,15 @@ pub(super) fn check_rise(cluster: &Cluster, settings: &RunSettings) -> Result<()
 }
 
 fn is_raise_due(world: &World) -> bool {
-    let Some(newest) = world.newest().filter(|it| !has_risen(it)) else { return false };
+    let Some(newest) = world.machines.newest().filter(|core| !has_risen(core)) else {
+        return false;
+    };
     let members = newest.machine().members();
     let takes_part = |member: &Member| {
-        let core = world.machine_of(member.id).and_then(SimNode::core);
-        core.is_some_and(|it| it.inspector().is_member())
+        let core = world.machines.machine_of(member.id).and_then(SimNode::core);
+        core.is_some_and(|core| core.inspector().is_member())
     };
     members.voter_count() >= members.target_voters()
-        && world.has_quorum()
+        && world.machines.has_quorum()
         && members.iter().filter(|member| member.incarnation.is_some()).all(takes_part)
 }

@@ -60,8 +60,10 @@ impl ValuesOnDisk {
     /// Sets up the page caches, and starts a task that takes backups during `duration`.
     pub(super) fn start(self, cluster: &Cluster, duration: Duration) {
         let mut world = cluster.shared.world.lock();
-        world.cached_reads = self.cached_reads;
-        world.nodes.iter().for_each(|node| node.disk.set_cached_reads(self.cached_reads));
+        world.settings.cached_reads = self.cached_reads;
+        for node in world.machines.iter() {
+            node.disk.set_cached_reads(self.cached_reads);
+        }
         drop(world);
         cluster.spawn(take_backups(cluster.clone(), duration / BACKUPS));
     }
@@ -71,29 +73,37 @@ impl ValuesOnDisk {
         let find_problem = || {
             let world = cluster.shared.world.lock();
             let check = |node: &SimNode| {
-                let problem = self.check_member(node, node.running()?, world.machine_limits).err();
+                let problem =
+                    self.check_member(node, node.running()?, world.settings.machine_limits).err();
                 Some(format!("history files: {} {}", node.name, problem?))
             };
             let is_member = |node: &&SimNode| {
                 world
+                    .machines
                     .newest()
                     .is_some_and(|newest| newest.machine().members().get(node.member).is_some())
             };
-            let members = || world.nodes.iter().filter(is_member);
+            let members = || world.machines.iter().filter(is_member);
             let stores: Vec<_> =
                 members().filter_map(|node| Some(node.core()?.machine().mvcc())).collect();
             let is_repairable = |node: &&SimNode| {
-                node.core().is_some_and(|it| !has_lost_value(it.machine().mvcc(), &stores))
+                node.core().is_some_and(|core| !has_lost_value(core.machine().mvcc(), &stores))
             };
-            world.has_quorum().then(|| members().filter(is_repairable).find_map(check))?
+            if !world.machines.has_quorum() {
+                return None;
+            }
+            members().filter(is_repairable).find_map(check)
         };
+
         for _ in 0..UPKEEP_ELECTIONS / CHECK_ELECTIONS {
             if find_problem().is_none() {
                 return Ok(());
             }
             cluster.run_for(self.election * CHECK_ELECTIONS)?;
         }
-        find_problem().into_iter().for_each(|problem| cluster.fail(problem));
+        if let Some(problem) = find_problem() {
+            cluster.fail(problem);
+        }
         cluster.failure().map_or(Ok(()), Err)
     }
 
@@ -108,21 +118,26 @@ impl ValuesOnDisk {
         if let Some(listed) = running.worker.listed_files() {
             let names: Vec<_> = listed.iter().map(|id| format!("{id:016x}.{HISTORY}")).collect();
             let mut files = node.files(HISTORY).into_iter();
-            if let Some(path) = files.find(|path| !names.iter().any(|it| path.ends_with(it))) {
+            if let Some(path) = files.find(|path| !names.iter().any(|name| path.ends_with(name))) {
                 return Err(format!("keeps {}, which no snapshot lists", path.display()));
             }
         }
-        // Reads of the member's own files would show it the damage that its scrub must find.
+
+        // Check a copy of the disk. Reading the member's own files would reveal the damage to the
+        // member, but its scrub must find the damage without help.
         let config = node.config.clone().vfs(Arc::new(node.disk.fork()));
         let copy = open_with_limits(&config, Instant::default(), limits, SecretSeed(0));
         let mut copy = copy.map_err(|error| format!("cannot open again: {error}"))?;
         let status = copy.driver.core.status();
-        if status.snapshot_index != core.status().snapshot_index {
+        if status.disk.snapshot_index != core.status().disk.snapshot_index {
             return Err(format!("cannot open its newest snapshot again: {:?}", status.obstacle));
         }
+
         let Some(files) = copy.driver.core.machine().mvcc().files() else { return Ok(()) };
         for step in 0..files.scrub_steps() {
-            drop(copy.worker.run_job(Output::Scrub { files: Arc::clone(&files), step }, || false));
+            // The scrub records its findings in `files`.
+            let _ =
+                copy.worker.run_job(Output::Scrub { files: Arc::clone(&files), step }, || false);
         }
         let damage = files.take_damage().new;
         damage.map_or(Ok(()), |damage| Err(format!("has not repaired a damage: {damage}")))
@@ -142,16 +157,19 @@ pub(super) fn add_faults(faults: Faults, profile: Profile, seed: Seed) -> Faults
 
 /// Returns whether a store has a damaged value that none of `stores` can supply.
 ///
-/// The operator can remove all members with an intact copy before the damage is found. The others
-/// can also have freed a compacted version that a slow watcher of this store still needs.
+/// The operator can remove all members with an intact copy before the damage is found. The other
+/// members can also have freed a compacted version that a slow watcher of this store still needs.
 fn has_lost_value(mvcc: &Mvcc, stores: &[&Mvcc]) -> bool {
     let is_unreadable = |store: &Mvcc, record: &Record| {
-        record.is_stub() && store.files().is_some_and(|it| it.is_damaged_at(record.position()))
+        record.is_stub()
+            && store.files().is_some_and(|files| files.is_damaged_at(record.position()))
     };
     let history = mvcc.pin_history();
     history.all_records().filter(|record| is_unreadable(mvcc, record)).any(|record| {
         let range = record.position()..record.next_position();
-        stores.iter().all(|it| it.records_in(&range, 1).iter().all(|copy| is_unreadable(it, copy)))
+        stores
+            .iter()
+            .all(|store| store.records_in(&range, 1).iter().all(|copy| is_unreadable(store, copy)))
     })
 }
 
@@ -160,7 +178,7 @@ fn check_sizes(mvcc: &Mvcc, budget: u64) -> Result<(), String> {
     let Some(files) = mvcc.files() else { return Ok(()) };
     let history = mvcc.pin_history();
     let sum = |is_counted: &dyn Fn(&&Record) -> bool| -> u64 {
-        history.all_records().filter(is_counted).map(|it| it.evictable_bytes() as u64).sum()
+        history.all_records().filter(is_counted).map(|record| record.evictable_bytes() as u64).sum()
     };
     let all = sum(&|_| true);
     let unsaved = sum(&|record| record.main() > files.revision());
@@ -171,6 +189,7 @@ fn check_sizes(mvcc: &Mvcc, budget: u64) -> Result<(), String> {
             mvcc.value_bytes()
         ));
     }
+
     let in_files = files.record_bytes();
     let stored = mvcc.stats().bytes as u64;
     if in_files > 2 * stored + MIN_FREED_BYTES {
@@ -179,7 +198,8 @@ fn check_sizes(mvcc: &Mvcc, budget: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Takes slow backups of random members, while these go on to rewrite and remove their files.
+/// Takes slow backups of random members, while the members continue to rewrite and remove their
+/// files.
 async fn take_backups(cluster: Cluster, interval: Duration) {
     let mut rng = SimRng::for_component(cluster.seed(), "backups");
     for _ in 0..BACKUPS {
@@ -187,10 +207,11 @@ async fn take_backups(cluster: Cluster, interval: Duration) {
         let name = rng.pick(&cluster.names()).cloned().unwrap_or_default();
         let pinned = cluster.with_machine(&name, pin).ok().flatten();
         cluster.clock().sleep(interval).await;
+
         let Some((generation, snapshot)) = pinned else { continue };
         let inspect = |node: &mut SimNode| {
             let newest = node.core().filter(|_| node.generation == generation)?.status();
-            Some((node.may_fail_reads, newest.snapshot_index > snapshot.metadata().index))
+            Some((node.may_fail_reads, newest.disk.snapshot_index > snapshot.metadata().index))
         };
         let Ok(Some((may_fail, is_old))) = cluster.with_machine(&name, inspect) else { continue };
         if !snapshot.history().records().any(Record::is_stub) {

@@ -40,15 +40,20 @@ impl Endpoints {
     /// Starts a guest, and `count` clients that may do everything.
     pub(crate) fn start_clients(&self, count: usize) {
         self.slots.lock().resize(count + 1, None);
-        (0..=count).for_each(|slot| self.connect(slot));
+        for slot in 0..=count {
+            self.connect(slot);
+        }
     }
 
     /// Kills all clients, and starts no more.
     pub(crate) fn stop_clients(&self) {
         let stopped = std::mem::take(&mut *self.slots.lock());
         let mut world = self.cluster.shared.world.lock();
-        world.running_clients().into_iter().for_each(|position| world.crash_client(position));
-        drop((world, stopped));
+        for position in world.clients.running() {
+            world.injector().crash_client(position);
+        }
+        drop(world);
+        drop(stopped);
     }
 
     fn connect(&self, slot: usize) {
@@ -57,7 +62,7 @@ impl Endpoints {
         } else {
             ("app", Access::all().administration())
         };
-        let name = format!("{kind}{}", self.cluster.shared.world.lock().clients.len());
+        let name = format!("{kind}{}", self.cluster.shared.world.lock().clients.as_slice().len());
         let (position, connect) = self.cluster.start_client(&name, access);
         let process = self.cluster.client_process(position);
         let endpoints = self.clone();
@@ -87,6 +92,7 @@ impl Endpoints {
     /// Returns the clients that may do everything, or `None` while one of them connects.
     pub(crate) fn clients(&self) -> Option<Vec<Endpoint>> {
         let slots = self.slots.lock().len();
+        // Visit every slot before looking for a `None`, so that all crashed clients are replaced.
         let clients: Vec<_> = (1..slots).map(|slot| self.client(slot)).collect();
         clients.into_iter().collect()
     }

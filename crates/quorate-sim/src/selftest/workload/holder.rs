@@ -13,6 +13,9 @@
 //! - Sometimes it uses a lease without a session, and may or may not renew it.
 //!
 //! Other clients only observe elections, or enqueue jobs, run workers and manage the queues.
+//!
+//! Any call can fail while faults occur. Where the checkers verify the effect of a call in the log,
+//! the clients ignore its result.
 
 mod barrier;
 mod election;
@@ -41,7 +44,7 @@ use quorate::internals::{Instant, SessionInternals, deadline};
 use quorate::lease::OpenSession;
 use quorate::{LeaseId, Result, Session};
 
-/// The number of the client that enqueues jobs.
+/// The id of the client that enqueues jobs.
 const PRODUCER: u64 = 1;
 
 /// The maximum number of clients that run the workers of queues.
@@ -105,6 +108,7 @@ impl HolderWorkload {
         let shared = Arc::<SharedByHolders>::default();
         let count = self.count.max(PRODUCER) + 1;
         let workers = self.rng.below(MAX_WORKERS + 1);
+
         for number in 0..=count + workers {
             let holder = Holder {
                 number,
@@ -188,15 +192,12 @@ struct HeldSession {
 
 impl HeldSession {
     fn new(session: Session, member: Endpoint) -> Self {
-        let view = SessionView::default();
-        let has_leaked_key = false;
-        let has_waited = false;
         Self {
             session,
             member,
-            view,
-            has_leaked_key,
-            has_waited,
+            view: SessionView::default(),
+            has_leaked_key: false,
+            has_waited: false,
             is_abandoned: false,
             has_resumed: false,
         }
@@ -218,6 +219,7 @@ impl Holder {
                 self.run_session(member, session, Some(abandoned)).await;
                 continue;
             }
+
             match self.rng.below(10) {
                 0 => self.open_and_cancel(&member).await,
                 1 | 2 => self.grant(&member).await,
@@ -277,7 +279,7 @@ impl Holder {
     async fn open_and_cancel(&mut self, member: &Endpoint) {
         let open = member.store.session(self.ttl()).timeout(self.workload.timeout);
         let max_wait = self.rng.duration(Duration::ZERO, Duration::from_millis(5));
-        drop(with_timeout(&self.cluster.clock(), max_wait, open).await);
+        let _ = with_timeout(&self.cluster.clock(), max_wait, open).await;
     }
 
     /// Grants a lease and uses it for a while. May renew or revoke it.
@@ -290,9 +292,12 @@ impl Holder {
         self.note(|| format!("is granted {lease} for {ttl:?} at {}", member.name));
         let until = Reliance::Until(deadline(requested_at, ttl));
         self.checks.record_grant(member.process, lease, ttl, until);
+
         for _ in 0..self.rng.below(4) {
             match self.rng.below(3) {
-                0 => drop(self.put(member, lease).await),
+                0 => {
+                    let _ = self.put(member, lease).await;
+                }
                 1 => self.keep_alive(lease).await,
                 _ => self.pause(ttl).await,
             }
@@ -321,6 +326,7 @@ impl Holder {
                 return;
             }
         };
+
         let mut leases = self.checks.leases.lock();
         let is_late = leases.had_ended_before(lease, began);
         let until = Reliance::Until(deadline(requested_at, kept.ttl));
@@ -335,7 +341,8 @@ impl Holder {
         let key = self.key();
         let value = self.value();
         let put = member.store.put(key, value).timeout(self.workload.timeout);
-        put.lease(lease).await.map(|_| ())
+        put.lease(lease).await?;
+        Ok(())
     }
 
     /// Revokes a lease through a random member.
@@ -343,7 +350,7 @@ impl Holder {
         let other = self.draw_endpoint().unwrap_or_else(|| member.clone());
         self.note(|| format!("revokes {lease} at {}", other.name));
         self.checks.leases.lock().record_revoke(lease);
-        drop(other.store.revoke(lease).timeout(self.workload.timeout).await);
+        let _ = other.store.revoke(lease).timeout(self.workload.timeout).await;
     }
 
     // ---- sessions
@@ -364,13 +371,16 @@ impl Holder {
             self.checks.record_tied(member.process, lease);
         }
         self.note(|| format!("holds {lease} for {ttl:?} at {}", member.name));
+
         let mut held = HeldSession::new(session, member);
         if let Some(abandoned) = abandoned {
             held.has_resumed = true;
             held.has_waited = true;
             self.resume(&mut held, abandoned).await;
-            return self.end_session(held).await;
+            self.end_session(held).await;
+            return;
         }
+
         let end = self.cluster.clock().now()
             + self.rng.duration(Duration::ZERO, self.workload.max_session_time);
         while !held.has_leaked_key && self.cluster.clock().now() < end && !self.cluster.has_failed()
@@ -392,17 +402,19 @@ impl Holder {
             12..20 => self.lock(held).await,
             20..24 => self.consume(held).await,
             24.. => self.use_barrier(held).await,
-            0 | 1 => drop(self.put(member, lease).await),
+            0 | 1 => {
+                let _ = self.put(member, lease).await;
+            }
             2 => {
                 // This put detaches the key from the lease, so the key remains after the end of the
                 // lease.
                 let key = self.key();
                 let value = self.value();
-                drop(member.store.put(key, value).timeout(self.workload.timeout).await);
+                let _ = member.store.put(key, value).timeout(self.workload.timeout).await;
             }
             3 => {
                 let key = self.key();
-                drop(member.store.delete(key).timeout(self.workload.timeout).await);
+                let _ = member.store.delete(key).timeout(self.workload.timeout).await;
             }
             4 => self.check_time_to_live(held).await,
             5 => self.keep_alive(lease).await,
@@ -410,7 +422,7 @@ impl Holder {
                 // Compact at the newest revision, so that waiting clients and observers may miss
                 // events.
                 let revision = self.checks.newest();
-                drop(member.store.compact(revision).timeout(self.workload.timeout).await);
+                let _ = member.store.compact(revision).timeout(self.workload.timeout).await;
             }
             6 => self.pause_process(held, ttl).await,
             7 => {
@@ -464,7 +476,8 @@ impl Holder {
             let lease = held.session.lease();
             self.cluster.fail(format!("REC-2: the loss of lease {lease} was not reported"));
         }
-        if self.check_session(held) != woken.is_some() && woken.is_some() {
+        let is_lost = self.check_session(held);
+        if woken.is_some() && !is_lost {
             self.cluster.fail("REC-2: a session was reported as lost, but is not");
         }
     }

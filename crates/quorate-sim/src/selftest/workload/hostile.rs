@@ -54,7 +54,9 @@ pub(crate) async fn stall(cluster: &Cluster, member: &str, queues: &[SimQueue]) 
     for (id, queue) in (2..).zip(queues) {
         raw.send(&lookup(id, &Lookup::AwaitJob(queue.directory())));
     }
-    drop(raw.link.poll_output(&mut Context::from_waker(Waker::noop())));
+    // Poll the output once, and never again.
+    let _ = raw.link.poll_output(&mut Context::from_waker(Waker::noop()));
+
     let flood = lookup(0, &Lookup::AwaitJob(vec![b'/'; 8 << 10].into()));
     let mut bytes = 0;
     while raw.link.wants_input() {
@@ -78,6 +80,7 @@ async fn forge(endpoints: &Endpoints, member: &str, rng: &mut SimRng) -> Option<
     else {
         return None;
     };
+
     for id in 1..=FORGERIES {
         let frame = draw_forgery(endpoints, rng, origin, id);
         raw.send(&frame);
@@ -100,12 +103,16 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
     let any_grant = Index::default();
     let write = |origin, sequence, command: Command| {
         let command = command.encode().freeze().slice(COMMAND_HEADER_BYTES..);
-        let watermark = sequence;
-        let timeout = MAX_PAUSE;
-        let is_physical = false;
-        let write = RelayedWrite { origin, sequence, watermark, timeout, is_physical, command };
-        ClientFrame::Write(write)
+        ClientFrame::Write(RelayedWrite {
+            origin,
+            sequence,
+            watermark: sequence,
+            timeout: MAX_PAUSE,
+            is_physical: false,
+            command,
+        })
     };
+
     let command = match rng.below(11) {
         0 => return watch_all(id),
         1 => return lookup(id, &Lookup::AwaitJob(queue)),
@@ -146,10 +153,13 @@ fn is_refusal(message: &MemberMessage) -> bool {
 }
 
 fn watch_all(id: u64) -> ClientFrame {
-    let range = KeyRange::all();
-    let from = Revision::new(1);
-    let filter = EventFilter::default();
-    ClientFrame::Watch { id, range, from, filter, include_prev: true }
+    ClientFrame::Watch {
+        id,
+        range: KeyRange::all(),
+        from: Revision::new(1),
+        filter: EventFilter::default(),
+        include_prev: true,
+    }
 }
 
 fn lookup(id: u64, lookup: &Lookup) -> ClientFrame {
@@ -167,15 +177,16 @@ impl RawLink {
     /// Returns a link after the member has welcomed it.
     async fn open(cluster: &Cluster, member: &str, name: &str, access: Access) -> Option<Self> {
         let position = cluster.position(member).ok()?;
-        let server = cluster.shared.world.lock().client_server(position)?;
-        let (stream, received) = Default::default();
-        let mut raw = Self { link: server.accept(name, access), stream, received };
-        let cluster = ClusterId::default();
-        let seen = Revision::default();
+        let server = cluster.shared.world.lock().machines.client_server(position)?;
+        let mut raw = Self {
+            link: server.accept(name, access),
+            stream: LinkStream::default(),
+            received: VecDeque::new(),
+        };
         raw.send(&ClientFrame::Hello {
             formats: FormatRange::SUPPORTED,
-            cluster,
-            seen,
+            cluster: ClusterId::default(),
+            seen: Revision::default(),
             link: LinkIdentity::default(),
         });
         matches!(raw.receive().await?, MemberMessage::Welcome { .. }).then_some(raw)

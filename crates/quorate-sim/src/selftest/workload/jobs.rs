@@ -27,7 +27,7 @@ pub(crate) const MAX_SPAN: Duration = Duration::from_secs(2);
 const PRIORITIES: u64 = 3;
 const IDS: u64 = 4;
 
-/// The queues of a run. One scope encloses another one.
+/// The queues of a run. Their scopes are nested.
 pub(crate) const QUEUES: [SimQueue; 3] = [
     SimQueue { scope: "", name: "jobs" },
     SimQueue { scope: "j/", name: "mail/a" },
@@ -57,17 +57,27 @@ impl SimQueue {
     }
 }
 
-/// Returns an enqueue with random options, and records it. The flag is true if it has an id.
+/// An enqueue with random options.
+pub(super) struct DrawnEnqueue {
+    pub(super) call: Enqueue,
+    /// Whether the producer has chosen an id, so that the job can be a duplicate.
+    pub(super) has_id: bool,
+}
+
+/// Draws an enqueue, and records it for the checker.
 pub(super) fn draw_enqueue(
     checks: &HolderChecks,
     rng: &mut SimRng,
     store: &Store,
     queue: SimQueue,
     value: &Bytes,
-) -> (Enqueue, bool) {
+) -> DrawnEnqueue {
     let delay = if rng.chance(300_000) { draw_span(rng) } else { Duration::ZERO };
     let not_before = checks.earliest_end(delay);
-    checks.record(|it| it.jobs.begin_enqueue(&queue.directory(), value.clone(), not_before));
+    checks.record(|records| {
+        records.jobs.begin_enqueue(&queue.directory(), value.clone(), not_before);
+    });
+
     let priority = u16::try_from(rng.below(PRIORITIES)).unwrap_or_default();
     let mut call = queue.open(store).enqueue(value.clone()).delay(delay).priority(priority);
     if rng.chance(200_000) {
@@ -78,7 +88,7 @@ pub(super) fn draw_enqueue(
         let window = if rng.chance(200_000) { Duration::ZERO } else { draw_span(rng) };
         call = call.id(format!("id/{}", rng.below(IDS))).id_window(window);
     }
-    (call, has_id)
+    DrawnEnqueue { call, has_id }
 }
 
 /// Draws a span from a millisecond to [`MAX_SPAN`]. Short ones are frequent.
@@ -154,7 +164,7 @@ pub(crate) struct JobHandler {
 }
 
 impl JobHandler {
-    /// Is the work of a worker that finishes every job.
+    /// Handles a job for a worker that acknowledges every job.
     pub(crate) async fn work_reliably(self, job: Job) -> Result<(), String> {
         let job = into_job(self.receive(job));
         let acked =
@@ -162,7 +172,7 @@ impl JobHandler {
         acked.await.map(drop).map_err(|error| self.give_up(&job, &error))
     }
 
-    /// Is the work of a worker whose jobs also hang, panic and fail.
+    /// Handles a job for an unreliable worker. The work may also hang, panic or fail.
     pub(super) async fn work(self, job: Job) -> Result<(), String> {
         let held = self.receive(job);
         let mut rng = self.rng.lock().fork();
@@ -176,7 +186,7 @@ impl JobHandler {
             // This unwinds without printing a message.
             2 => resume_unwind(Box::new(self.give_up(&held.0, "on purpose"))),
             3 | 4 => {
-                self.checks.record(|it| it.jobs.leave_ack_to_worker(held.token()));
+                self.checks.record(|records| records.jobs.leave_ack_to_worker(held.token()));
                 Ok(())
             }
             _ => self.finish(&into_job(held), &mut rng).await,
@@ -206,10 +216,10 @@ impl JobHandler {
             match rng.below(4) {
                 0 => {
                     let put = job.store().put(PROGRESS_KEY, job.token().to_string());
-                    drop(put.timeout(self.timeout).await);
+                    let _ = put.timeout(self.timeout).await;
                 }
                 1 if self.settings.time_limit.is_some() => {
-                    drop(job.extend(draw_span(rng)).timeout(self.timeout).await);
+                    let _ = job.extend(draw_span(rng)).timeout(self.timeout).await;
                 }
                 _ => self.cluster.clock().sleep(draw_span(rng) / 4).await,
             }
@@ -245,6 +255,7 @@ impl JobHandler {
                 self.cluster.fail(format!("job invariant 1: {job:?} ignores a condition"));
             }
         }
+
         let mut call = ack(job);
         let next = Bytes::from(format!("after {}", job.token()));
         let has_next = rng.chance(150_000);
@@ -253,21 +264,23 @@ impl JobHandler {
             let queue = SimQueue { scope: "", ..self.queue };
             let directory = self.queue.directory();
             let now = Duration::ZERO;
-            self.checks.record(|it| it.jobs.begin_enqueue(&directory, next.clone(), now));
+            self.checks.record(|records| records.jobs.begin_enqueue(&directory, next.clone(), now));
             call = call.then(queue.open(job.store()).enqueue(next.clone()));
         }
+
         let acked = self.end(job, ClaimEnding::Acked, Duration::ZERO, call.timeout(self.timeout));
         let acked = acked.await;
         if has_next {
-            let outcome =
-                enqueue_outcome(&acked, |it| EnqueueOutcome::Added(it.header.revision, None));
-            self.checks.record(|it| it.jobs.end_enqueue(&next, outcome));
+            let outcome = enqueue_outcome(&acked, |response| {
+                EnqueueOutcome::Added(response.header.revision, None)
+            });
+            self.checks.record(|records| records.jobs.end_enqueue(&next, outcome));
         }
         if acked.as_ref().is_err_and(Error::is_lost) {
             self.cluster.record_rare_path(RarePath::AckTooLate);
         }
         if acked.as_ref().is_err_and(|error| !error.is_unknown()) {
-            self.checks.record(|it| it.jobs.record_refused_ack(job.token()));
+            self.checks.record(|records| records.jobs.record_refused_ack(job.token()));
         }
         acked.map(drop)
     }
@@ -281,7 +294,7 @@ impl JobHandler {
         call: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let not_before = self.checks.earliest_end(wait);
-        self.checks.record(|it| it.jobs.begin_end(job.token(), ending, not_before));
+        self.checks.record(|records| records.jobs.begin_end(job.token(), ending, not_before));
         let response = call.await?;
         self.checks
             .check_jobs(|_, replay| JobCalls::check_ended(&replay.jobs, job.token(), ending));
@@ -291,7 +304,8 @@ impl JobHandler {
     /// Records that the job may fail from now on, and returns the reason.
     pub(super) fn give_up(&self, job: &Job, reason: impl std::fmt::Display) -> String {
         let not_before = self.checks.earliest_end(self.min_backoff(job));
-        self.checks.record(|it| it.jobs.begin_end(job.token(), ClaimEnding::Failed, not_before));
+        self.checks
+            .record(|records| records.jobs.begin_end(job.token(), ClaimEnding::Failed, not_before));
         reason.to_string()
     }
 
@@ -306,7 +320,9 @@ fn ack(job: &Job) -> quorate::queue::Ack {
     job.ack().then(Op::put(RESULT_KEY, job.token().to_string()))
 }
 
-/// Ends the reliance on a claim, which must precede a call that can end the claim.
+/// Returns the job, so that the checkers no longer count its consumer as relying on the claim.
+///
+/// Call this before any call that can end the claim.
 pub(super) fn into_job(held: Arc<HeldJob>) -> Job {
     Arc::into_inner(held).expect("the checkers keep no guard alive").0
 }

@@ -41,6 +41,7 @@ impl CheckedCaller {
         let start = self.replay.lock().begin_call(member);
         let began = self.cluster.instant();
         let index = self.history.lock().begin(client, member, start, began, op.clone());
+
         let response = match op {
             Operation::Range { query, serializable }
                 if index.is_multiple_of(2) && *query == Query::new(query.range.clone()) =>
@@ -51,10 +52,14 @@ impl CheckedCaller {
             }
             _ => perform(store, op, timeout).await,
         };
+
         let now = self.cluster.instant();
         let mut history = self.history.lock();
         let call = history.end(index, now, response.clone());
-        let checked = call.map_or(Ok(()), |call| self.replay.lock().check_response(call));
+        let checked = match call {
+            Some(call) => self.replay.lock().check_response(call),
+            None => Ok(()),
+        };
         drop(history);
         if let Err(message) = checked {
             self.cluster.fail(message);

@@ -46,8 +46,9 @@ impl ScheduleWorkload {
             return;
         }
         let schedules = (0..=rng.below(3)).map(|number| draw_schedule(&mut rng, number)).collect();
-        self.checks.record(|it| it.schedules.schedules = schedules);
-        // A clock that is far ahead silences the others, so most runs have none.
+        self.checks.record(|records| records.schedules.schedules = schedules);
+        // A runner whose clock is far ahead leaves no due times for the others, so most runs have a
+        // small skew.
         let skew = *rng.pick(&[MAX_SKEW / 10_000, MAX_SKEW / 200, MAX_SKEW]).expect("not empty");
         for _ in 0..2 + rng.below(3) {
             cluster.spawn(self.clone().run(rng.fork(), skew, until));
@@ -83,10 +84,11 @@ impl ScheduleWorkload {
         let schedules = store.schedules().with_clock(move || {
             let newest = checks.newest();
             let time = time();
-            checks.record(|it| it.schedules.record_reading(newest, millis(time)));
+            checks.record(|records| records.schedules.record_reading(newest, millis(time)));
             UNIX_EPOCH + time
         });
-        let runner = schedules.run(self.schedules().iter().map(|it| define(it, store, None)));
+        let runner =
+            schedules.run(self.schedules().iter().map(|schedule| define(schedule, store, None)));
         match with_timeout(&cluster.clock(), life, runner).await {
             Some(Err(error)) if error.is_closed() || error.is_halted() => {}
             Some(result) => cluster.fail(format!("SCH-10: a runner has ended: {result:?}")),
@@ -104,8 +106,8 @@ impl ScheduleWorkload {
             let time = draw_start(&mut rng, skew) + clock.now();
             let schedule = rng.pick(&all).expect("the run has a schedule");
             let call = self.call(draw_call(&mut rng), &store, schedule, time);
-            // Any call can fail. The checker judges its effect.
-            drop(with_timeout(&clock, TIMEOUT, call).await);
+            // Any call can fail. The checker verifies its effect.
+            let _ = with_timeout(&clock, TIMEOUT, call).await;
         }
     }
 
@@ -122,11 +124,11 @@ impl ScheduleWorkload {
         match call {
             ScheduleCall::Pause => schedules.pause(name).await,
             ScheduleCall::Resume => {
-                self.checks.record(|it| it.schedules.resumptions.insert(recorded));
+                self.checks.record(|records| records.schedules.resumptions.insert(recorded));
                 schedules.resume(name).await
             }
             ScheduleCall::Reset => {
-                self.checks.record(|it| it.schedules.resets.insert(recorded));
+                self.checks.record(|records| records.schedules.resets.insert(recorded));
                 schedules.reset(name).await
             }
             ScheduleCall::Trigger => schedules.trigger(name).await.map(drop),
@@ -134,7 +136,7 @@ impl ScheduleWorkload {
                 schedules.declare(define(schedule, store, max_len)).await.map(drop)
             }
             ScheduleCall::CancelJob => {
-                match schedules.get(name).await?.and_then(|it| it.last_job) {
+                match schedules.get(name).await?.and_then(|info| info.last_job) {
                     Some(id) => store.queue(QUEUE).cancel(id).await.map(drop),
                     None => Ok(()),
                 }
@@ -147,9 +149,12 @@ impl ScheduleWorkload {
         let cluster = &self.endpoints.cluster;
         let all = self.schedules();
         let mut rng = SimRng::for_component(cluster.seed(), "schedules after the faults");
-        let endpoint =
-            all.first().and_then(|_| (0..100).find_map(|_| self.endpoints.draw(&mut rng)));
+        if all.is_empty() {
+            return Ok(());
+        }
+        let endpoint = (0..100).find_map(|_| self.endpoints.draw(&mut rng));
         let Some(endpoint) = endpoint else { return Ok(()) };
+
         let workload = self.clone();
         let store = endpoint.store.scoped(SCOPE);
         let result = cluster.block_on(async move {
@@ -160,6 +165,7 @@ impl ScheduleWorkload {
                 }
             }
             store.queue(QUEUE).clear().await?;
+
             let cursors = || workload.cursors();
             let before = cursors();
             let time = START + MAX_SKEW;
@@ -176,12 +182,12 @@ impl ScheduleWorkload {
     fn cursors(&self) -> Vec<Option<u64>> {
         self.checks.check(|records, model| {
             let all = records.schedules.schedules.iter();
-            Ok(all.map(|schedule| schedule.current(model).map(|it| it.cursor)).collect())
+            Ok(all.map(|schedule| schedule.current(model).map(|version| version.cursor)).collect())
         })
     }
 
     fn schedules(&self) -> Vec<SimSchedule> {
-        self.checks.record(|it| it.schedules.schedules.clone())
+        self.checks.record(|records| records.schedules.schedules.clone())
     }
 }
 

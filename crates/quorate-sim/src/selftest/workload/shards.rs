@@ -42,12 +42,23 @@ pub(crate) struct ShardWorkload {
     /// The time at which the faults end.
     until: Duration,
     rng: Mutex<SimRng>,
-    /// The shards whose work exists, and the processes that run it.
-    running: Mutex<Vec<(Weak<Shard>, ProcessId)>>,
-    /// The fenced handles of earlier work, each with its shard and its token.
-    outlived: Mutex<Vec<(Store, usize, Revision)>>,
+    running: Mutex<Vec<RunningWork>>,
+    outlived: Mutex<Vec<OutlivedHandle>>,
     is_over: AtomicBool,
     ended_workers: AtomicUsize,
+}
+
+/// The work of a shard, and the process that runs it. The work exists as long as `shard` does.
+struct RunningWork {
+    shard: Weak<Shard>,
+    process: ProcessId,
+}
+
+/// The fenced handle of earlier work, through which later work tries to write.
+struct OutlivedHandle {
+    store: Store,
+    index: usize,
+    token: Revision,
 }
 
 impl ShardWorkload {
@@ -59,7 +70,10 @@ impl ShardWorkload {
     ) -> Option<Arc<Self>> {
         let checks = checks?;
         let mut rng = SimRng::for_component(endpoints.cluster.seed(), "shards");
-        let workload = Arc::new(rng.chance(500_000).then(|| Self {
+        if !rng.chance(500_000) {
+            return None;
+        }
+        let workload = Arc::new(Self {
             endpoints: endpoints.clone(),
             checks: checks.clone(),
             count: 1 + rng.position(9),
@@ -70,7 +84,7 @@ impl ShardWorkload {
             outlived: Mutex::default(),
             is_over: AtomicBool::new(false),
             ended_workers: AtomicUsize::new(0),
-        })?);
+        });
         for number in 0..workload.workers {
             endpoints
                 .cluster
@@ -97,6 +111,7 @@ impl ShardWorkload {
                 shards.run(&name, async move |shard| workload.work(shard, &worker, process).await);
             let grace = rng.duration(Duration::ZERO, Duration::from_secs(1));
             let mut run = run.ttl(Duration::ZERO).grace(grace);
+
             let stops_at = clock.now() + rng.duration(Duration::ZERO, self.until);
             let is_due = || {
                 self.is_over.load(Ordering::Relaxed)
@@ -110,8 +125,9 @@ impl ShardWorkload {
                 run.handle().stop();
                 ended = Some(run.await);
             }
-            if let Some(Err(error)) =
-                ended.filter(|it| !it.as_ref().is_err_and(|it| it.is_closed() || it.is_halted()))
+            if let Some(Err(error)) = ended
+                && !error.is_closed()
+                && !error.is_halted()
             {
                 self.cluster().fail(format!("REC-69: worker {name} ends with: {error}"));
             }
@@ -128,12 +144,15 @@ impl ShardWorkload {
         self.cluster().note(format!("{worker} works on shard {index} with token {token}"));
         self.checks.check(|_, model| check_owner(model, index, worker, token));
         self.check_alone(&shard, process);
-        // A task that the work has spawned can outlive the ownership.
+
+        // Write through the handle of earlier work, like a spawned task that has outlived the
+        // ownership. `check_writes` verifies that the write is fenced.
         let outlived = self.outlived.lock().pop();
-        self.outlived.lock().push((shard.store().clone(), index, token));
-        if let Some((store, index, token)) = outlived {
-            drop(store.put(data_key(index), token.to_string()).await);
+        self.outlived.lock().push(OutlivedHandle { store: shard.store().clone(), index, token });
+        if let Some(OutlivedHandle { store, index, token }) = outlived {
+            let _ = store.put(data_key(index), token.to_string()).await;
         }
+
         let ignores_stop = rng.chance(200_000);
         while clock.now() < self.until {
             shard.store().put(data_key(index), token.to_string()).await?;
@@ -151,11 +170,11 @@ impl ShardWorkload {
     /// Records new work, and checks that no other work relies on its shard, by its own clock.
     fn check_alone(&self, shard: &Arc<Shard>, process: ProcessId) {
         let mut running = self.running.lock();
-        running.retain(|(shard, _)| shard.strong_count() > 0);
-        running.push((Arc::downgrade(shard), process));
-        let relying = running.iter().filter_map(|(other, process)| {
-            let now = system_time(self.cluster().local_time(*process));
-            let other = other.upgrade()?;
+        running.retain(|work| work.shard.strong_count() > 0);
+        running.push(RunningWork { shard: Arc::downgrade(shard), process });
+        let relying = running.iter().filter_map(|work| {
+            let now = system_time(self.cluster().local_time(work.process));
+            let other = work.shard.upgrade()?;
             (other.index() == shard.index() && other.valid_until() > now).then(|| other.token())
         });
         let tokens: Vec<Revision> = relying.collect();
@@ -167,19 +186,19 @@ impl ShardWorkload {
 
     /// Returns why the shards are not balanced, or which one has no work.
     fn find_problem(&self) -> Option<String> {
-        let tokens = match self
+        let balance = self
             .checks
-            .check(|_, model| Ok(Some(check_balance(model, self.count, self.workers))))?
-        {
+            .check(|_, model| Ok(Some(check_balance(model, self.count, self.workers))))?;
+        let tokens = match balance {
             Ok(tokens) => tokens,
             Err(problem) => return Some(problem),
         };
         let running: Vec<_> =
-            self.running.lock().iter().filter_map(|(it, _)| it.upgrade()).collect();
+            self.running.lock().iter().filter_map(|work| work.shard.upgrade()).collect();
         let is_idle = |(index, token): &(usize, Revision)| {
-            !running
-                .iter()
-                .any(|it| (it.index(), it.token()) == (*index, *token) && !it.is_stopping())
+            !running.iter().any(|shard| {
+                shard.index() == *index && shard.token() == *token && !shard.is_stopping()
+            })
         };
         let (index, _) = tokens.into_iter().enumerate().find(is_idle)?;
         Some(format!("REC-66: the owner of shard {index} does not run its work"))
@@ -195,11 +214,13 @@ impl ShardWorkload {
             }
             cluster.run_for(CHECK_INTERVAL)?;
         }
+
         self.is_over.store(true, Ordering::Relaxed);
         let have_ended = |_: &Cluster| self.ended_workers.load(Ordering::Relaxed) == self.workers;
         if !cluster.run_until(BALANCE_TIMEOUT, have_ended)? {
             cluster.fail("REC-60: a worker of shards does not stop");
         }
+
         for index in 0..self.count {
             let key = [HOLDER_SCOPE, &data_key(index)].concat();
             self.checks.check(|_, model| check_writes(model, index, key.as_bytes()));

@@ -137,10 +137,8 @@ impl Consumer {
                 self.pause(Duration::from_millis(100)).await;
                 continue;
             };
-            let moved = self
-                .last_member
-                .replace(target.process.node)
-                .is_some_and(|last| last != target.process.node);
+            let last_member = self.last_member.replace(target.process.node);
+            let moved = last_member.is_some_and(|last| last != target.process.node);
             if previous.is_some() && moved {
                 self.cluster.record_rare_path(RarePath::WatcherMoved);
             }
@@ -193,7 +191,8 @@ impl Consumer {
         for number in 0..=others {
             let is_requested_one = number == at.min(others);
             let other = if is_requested_one { options.clone() } else { self.draw() };
-            if self.add(&mut client, target, &other).is_none() && is_requested_one {
+            let added = self.add(&mut client, target, &other);
+            if added.is_none() && is_requested_one {
                 client.forget(&self.watch_checks);
                 return None;
             }
@@ -321,12 +320,15 @@ impl Consumer {
                         client.request_progress(&self.cluster, &self.watch_checks);
                     }
                 }
-                WakeReason::Time if self.cancel_or_add(client, target) => {
+                WakeReason::Time => {
+                    let keeps_client = self.cancel_or_add(client, target);
+                    if !keeps_client {
+                        return self.pick_resume_point(client, None);
+                    }
                     if client.is_watch_set() {
                         behavior.until = self.draw_deadline();
                     }
                 }
-                WakeReason::Time => return self.pick_resume_point(client, None),
                 WakeReason::WatchPhase => {
                     phase = self.watch_checks.phase();
                     match phase {
@@ -412,10 +414,10 @@ impl Consumer {
         target: &Endpoint,
         resume: Option<&ResumePoint>,
     ) -> bool {
-        let Some(resume) = resume.filter(|_| client.is_watch_set() && !client.watchers.is_empty())
-        else {
+        let Some(resume) = resume else { return false };
+        if !client.is_watch_set() || client.watchers.is_empty() {
             return false;
-        };
+        }
         if self.rng.chance(500_000) {
             return false;
         }

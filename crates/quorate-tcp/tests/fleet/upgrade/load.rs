@@ -23,7 +23,12 @@ const PAUSE: Duration = Duration::from_millis(5);
 const SESSION_TTL: Duration = Duration::from_secs(30);
 
 pub(super) struct CheckedLoad {
-    writers: Vec<(Arc<WriterProgress>, JoinHandle<()>)>,
+    writers: Vec<WriterThread>,
+}
+
+struct WriterThread {
+    progress: Arc<WriterProgress>,
+    thread: JoinHandle<()>,
 }
 
 #[derive(Default)]
@@ -39,7 +44,8 @@ impl CheckedLoad {
             let [writer, observer] = [(); 2].map(|()| scenario.connect(&FOUNDERS));
             let progress = Arc::new(WriterProgress::default());
             let shared = Arc::clone(&progress);
-            (progress, thread::spawn(move || count(number, &writer, &observer, &shared)))
+            let thread = thread::spawn(move || count(number, &writer, &observer, &shared));
+            WriterThread { progress, thread }
         };
         let load = Self { writers: (0..WRITERS).map(start).collect() };
         load.wait_for_progress();
@@ -47,7 +53,7 @@ impl CheckedLoad {
     }
 
     pub(super) fn wait_for_progress(&self) {
-        for (progress, thread) in &self.writers {
+        for WriterThread { progress, thread } in &self.writers {
             let goal = progress.writes.load(Ordering::SeqCst) + WRITES_PER_STEP;
             wait_until(|| {
                 assert!(!thread.is_finished(), "a writer has failed");
@@ -57,7 +63,7 @@ impl CheckedLoad {
     }
 
     pub(super) fn finish(self) {
-        for (progress, thread) in self.writers {
+        for WriterThread { progress, thread } in self.writers {
             progress.should_stop.store(true, Ordering::SeqCst);
             thread.join().unwrap();
         }
@@ -85,7 +91,7 @@ fn count(number: usize, writer: &Store, observer: &Store, progress: &WriterProgr
         };
         writes += 1;
         unseen.push_back((writes, revision));
-        // The session renews itself too seldom to do so after each step.
+        // Each step must include a renewal, and the automatic renewals are too rare for that.
         if writes.is_multiple_of(WRITES_PER_STEP) {
             writer.keep_alive(session.lease()).wait().unwrap();
         }

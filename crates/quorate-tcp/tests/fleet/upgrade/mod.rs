@@ -28,7 +28,8 @@ const TEST_NAME: &str = "upgrade::clients_notice_no_upgrade_rollback_or_rise_of_
 #[test]
 fn clients_notice_no_upgrade_rollback_or_rise_of_the_format() {
     if let Ok(settings) = std::env::var(member::SETTINGS_VARIABLE) {
-        return member::run(&settings);
+        member::run(&settings);
+        return;
     }
     let old = FormatRange::SUPPORTED.newest().to_string();
     let new = TRIAL_FORMAT.to_string();

@@ -15,10 +15,14 @@ pub(super) const NEWCOMER: &str = "d";
 
 pub(super) struct UpgradeScenario {
     pub(super) processes: ProcessCluster,
-    /// The address of each member, and that of its port for clients.
-    addresses: BTreeMap<&'static str, [String; 2]>,
+    addresses: BTreeMap<&'static str, MemberAddresses>,
     members: TestAuthority,
     clients: TestAuthority,
+}
+
+struct MemberAddresses {
+    for_members: String,
+    for_clients: String,
 }
 
 impl UpgradeScenario {
@@ -29,7 +33,10 @@ impl UpgradeScenario {
         let mut addresses = BTreeMap::new();
         for name in FOUNDERS.into_iter().chain([NEWCOMER]) {
             members.issue(name, 2090);
-            addresses.insert(name, [reserve_address(), reserve_address()]);
+            addresses.insert(
+                name,
+                MemberAddresses { for_members: reserve_address(), for_clients: reserve_address() },
+            );
         }
         clients.issue("client", 2090);
         let mut scenario = Self { processes: ProcessCluster::new(), addresses, members, clients };
@@ -58,8 +65,9 @@ impl UpgradeScenario {
         let settings = [
             name.to_owned(),
             format!("{release:?}"),
-            self.addresses[name].join("\n"),
-            FOUNDERS.map(|founder| self.addresses[founder][0].as_str()).join(","),
+            self.addresses[name].for_members.clone(),
+            self.addresses[name].for_clients.clone(),
+            FOUNDERS.map(|founder| self.addresses[founder].for_members.as_str()).join(","),
             self.members.dir().display().to_string(),
             self.clients.dir().display().to_string(),
         ];
@@ -81,7 +89,7 @@ impl UpgradeScenario {
 
     /// Connects a client that uses these members.
     pub(super) fn connect(&self, names: &[&str]) -> Store {
-        let seeds = names.iter().map(|name| &self.addresses[name][1]);
+        let seeds = names.iter().map(|name| &self.addresses[name].for_clients);
         let tls = self.clients.read("client", &self.members);
         quorate_tcp::connect(seeds, tls).timeout(TIMEOUT).wait().unwrap()
     }

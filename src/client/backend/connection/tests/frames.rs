@@ -107,7 +107,7 @@ fn the_frames_of_a_client_match_their_fixture() {
         lookup(None),
         ClientFrame::Administer { formats },
     ];
-    frames.extend(lookups().iter().map(|it| lookup(Some(it.encode()))));
+    frames.extend(lookups().iter().map(|sample| lookup(Some(sample.encode()))));
     let encode = |frame: &ClientFrame| {
         assert_eq!(ClientFrame::decode(frame.encode()).as_ref(), Ok(frame));
         let is_write = matches!(frame, ClientFrame::Write(_));

@@ -33,6 +33,7 @@ impl SingleMember {
 #[test]
 fn a_job_wakes_one_consumer_and_all_if_it_stays_ready() {
     let mut member = SingleMember::filled(0, b"").with_room();
+    // A consumer that no longer waits must not use up the wake-up.
     drop(member.wait_for_job(b"q"));
     let waiters = [b"q", b"q", b"q", b"r"].map(|queue| member.wait_for_job(queue));
     let woken = || waiters.each_ref().map(Waiter::has_message);
@@ -51,7 +52,7 @@ fn the_waiting_consumers_have_a_limit_in_bytes() {
     let mut member = SingleMember::new();
     let name = [b'q'; 4000];
     let waiters = std::iter::repeat_with(|| member.wait_for_job(&name));
-    let waiters = Vec::from_iter(waiters.take(20_000).take_while(|it| !it.has_message()));
+    let waiters = Vec::from_iter(waiters.take(20_000).take_while(|waiter| !waiter.has_message()));
     assert!((15_000..16_000).contains(&waiters.len()));
     assert!(member.wait_for_job(b"q").recv().unwrap().unwrap_err().is_overloaded());
     drop(waiters);

@@ -43,7 +43,12 @@ impl SingleMember {
     }
 
     pub(super) fn iterations_until(&mut self, is_done: impl Fn() -> bool) -> usize {
-        (0..).take_while(|_| !is_done()).map(|_| self.run_once(|_, _| ())).count()
+        let mut iterations = 0;
+        while !is_done() {
+            self.run_once(|_, _| ());
+            iterations += 1;
+        }
+        iterations
     }
 }
 
@@ -109,8 +114,10 @@ fn an_entry_leaves_large_reads_to_the_caller() {
         let success = vec![OpCommand::Range(query); 100];
         let txn = Command::Txn(TxnCommand { success, ..TxnCommand::default() });
         let CommandResponse::Txn(txn) = member.write(&txn) else { panic!("rejected") };
-        let inline =
-            txn.responses.iter().filter(|it| matches!(it, OpCommandResponse::Range { .. }));
+        let inline = txn
+            .responses
+            .iter()
+            .filter(|response| matches!(response, OpCommandResponse::Range { .. }));
         assert!(inline.count() <= max_inline);
     }
 }

@@ -58,7 +58,7 @@ fn concurrent_writes_share_a_page_unless_they_wait() {
     let admitted = Vec::from_iter(std::iter::from_fn(|| driver.next_request(member.now.get())));
     let waiting = Vec::from_iter(driver.write_queue.take_all());
     assert!(admitted.len() > 1 && waiting.len() > 1);
-    assert!(waiting.iter().all(|it| payload_address(it) != last));
+    assert!(waiting.iter().all(|write| payload_address(write) != last));
 }
 
 fn payload_address(pending: &PendingRequest) -> std::ops::Range<*const u8> {
@@ -88,7 +88,9 @@ fn large_commands_take_at_most_half_of_the_time() {
     let mut member = SingleMember::filled(2_000, b"").with_room();
     let large = compare_all(100, CompareTarget::CreateRevision(Revision::new(0)));
     let Command::Txn(mut large) = large else { unreachable!() };
-    large.compares.iter_mut().for_each(|it| it.operator = CompareOperator::Greater);
+    for compare in &mut large.compares {
+        compare.operator = CompareOperator::Greater;
+    }
     let large = [(); 4].map(|()| member.start_as("greedy", &Command::Txn(large.clone())));
     let mut busy = 0;
     let mut idle = 0;
@@ -122,10 +124,10 @@ fn a_write_that_expires_in_the_queue_is_never_applied() {
     let mut member = SingleMember::filled(0, b"").with_room();
     let flood: Vec<_> = (0..6).map(|_| member.start_as("greedy", &put(1_000_000))).collect();
     member.run_once(|_, _| ());
-    assert_eq!(member.driver.status().pending_writes, 6);
+    assert_eq!(member.driver.status().traffic.pending_writes, 6);
     member.advance_clock(Duration::from_secs(61));
     member.run_until_idle();
-    assert!(member.driver.status().failed_writes >= 5);
+    assert!(member.driver.status().traffic.failed_writes >= 5);
     let error = flood.into_iter().next_back().unwrap().recv().unwrap().unwrap_err();
     assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
     assert_eq!(member.driver.core.machine().mvcc().view().get(b"k").unwrap().version(), 1);
@@ -149,7 +151,9 @@ fn an_iteration_copies_a_limited_amount_of_values() {
     let mut member = SingleMember::filled(0, b"").with_room();
     let keep = PutCommand { ignore_value: true, ..PutCommand::new("k".into(), Bytes::new()) };
     // These writes open the window.
-    (0..5).for_each(|_| drop(member.write(&put(1_000_000))));
+    for _ in 0..5 {
+        member.write(&put(1_000_000));
+    }
     member.write(&put(0));
     // The value is not known to be large when the other writes are admitted.
     let mut writes = vec![member.start(&put(900_000))];
@@ -190,8 +194,13 @@ fn one_share_leaves_room_in_the_mailbox() {
     let mut member = SingleMember::filled(0, b"").with_room();
     let flood: Vec<_> = (0..99).map(|_| member.start_as("greedy", &put(132_000))).collect();
     member.iterations_until(|| completed(&flood) == flood.len());
-    let refused = flood.into_iter().filter_map(|it| it.recv().unwrap().err());
-    let refused = refused.inspect(|error| assert!(error.is_overloaded(), "{error}")).count();
+    let mut refused = 0;
+    for receiver in flood {
+        if let Err(error) = receiver.recv().unwrap() {
+            assert!(error.is_overloaded(), "{error}");
+            refused += 1;
+        }
+    }
     assert!((9..=12).contains(&refused), "{refused}");
 }
 

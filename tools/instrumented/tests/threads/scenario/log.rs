@@ -39,7 +39,9 @@ pub fn acknowledged_writes_are_durable() {
         spawn(move || write(&shared, SubmitMode::Async, LONG_TIMEOUT).expect("the node is open"));
     let awaited = spawn({
         let store = store.clone();
-        move || drop(block_on(store.put("c", "v")).expect("the node leads"))
+        move || {
+            block_on(store.put("c", "v")).expect("the node leads");
+        }
     });
     join(queued).recv().expect("there is a response").expect("the node leads");
     blocking.into_iter().for_each(join);

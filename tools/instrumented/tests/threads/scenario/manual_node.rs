@@ -59,11 +59,14 @@ pub(super) fn one_of_two(name: &str, disk: &BlockingDisk) -> Config {
         incarnation: Some(Incarnation::new(number)),
         ..Member::default()
     });
-    let node = members.iter().find(|it| it.name == name).expect("the name is that of a member").id;
+    let node =
+        members.iter().find(|member| member.name == name).expect("the name is that of a member").id;
     let identity =
         MemberIdentity { node, incarnation: Incarnation::new(node.get()), boot: BootId::new(1) };
-    let conf =
-        ConfState { voters: members.iter().map(|it| it.id).collect(), ..ConfState::default() };
+    let conf = ConfState {
+        voters: members.iter().map(|member| member.id).collect(),
+        ..ConfState::default()
+    };
     let genesis = Genesis {
         format: crate::base::format::Format::FIRST,
         cluster: ClusterId::new(7),

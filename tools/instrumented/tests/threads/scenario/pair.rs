@@ -40,7 +40,8 @@ impl DirectTransport {
 impl Transport for DirectTransport {
     fn start(&self, inbox: Inbox) {
         self.register(&inbox);
-        drop(self.inbox.set(inbox));
+        // A node starts its transport only once.
+        let _ = self.inbox.set(inbox);
     }
 
     /// Registers the node again, because its id may have changed.
@@ -66,7 +67,10 @@ impl Transport for DirectTransport {
         let inboxes = self.inboxes.lock().unwrap_or_else(PoisonError::into_inner);
         let receiver = inboxes.values().find(|inbox| inbox.name() == address).cloned();
         drop(inboxes);
-        drop(receiver.map(|it| it.deliver_from(sender.name(), sender.name(), message)));
+        if let Some(receiver) = receiver {
+            // A transport may lose a message.
+            let _ = receiver.deliver_from(sender.name(), sender.name(), message);
+        }
     }
 }
 
@@ -79,7 +83,7 @@ fn pair() -> [ManualNode; 2] {
         ManualNode::open(&disk, one_of_two(name, &disk), DirectTransport::new(&inboxes))
     });
     while !nodes.iter().all(|node| {
-        let status = node.shared.with_core(|core| core.status());
+        let status = node.shared.with_core(|core| core.raft_status());
         status.leader.is_some() && status.commit == status.last_index
     }) {
         time::pass(TICK);
@@ -99,10 +103,15 @@ pub fn both_nodes_serve_concurrent_calls() {
     let nodes = pair.map(ManualNode::run);
     let writes = stores.each_ref().map(|store| {
         let store = store.clone();
-        spawn(move || drop(store.put("a", "v").wait().expect("both nodes are running")))
+        spawn(move || {
+            store.put("a", "v").wait().expect("both nodes are running");
+        })
     });
-    let reads =
-        stores.map(|store| spawn(move || drop(block_on(store.get("a")).expect("both nodes run"))));
+    let reads = stores.map(|store| {
+        spawn(move || {
+            block_on(store.get("a")).expect("both nodes run");
+        })
+    });
     writes.into_iter().chain(reads).for_each(join);
     assert_response_counts(0);
     // Drop the nodes instead of closing them, because closing transfers the leadership and takes

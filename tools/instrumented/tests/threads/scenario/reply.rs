@@ -32,15 +32,21 @@ pub fn responses_reach_blocking_and_async_callers() {
     let store = manual.store();
     let node = manual.run();
     let calls: [fn(&Store); 4] = [
-        |store| drop(store.put("a", "v").wait().expect("the node leads")),
-        |store| drop(block_on(store.put("b", "v")).expect("the node leads")),
+        |store| {
+            store.put("a", "v").wait().expect("the node leads");
+        },
+        |store| {
+            block_on(store.put("b", "v")).expect("the node leads");
+        },
         |store| {
             let mut put = store.put("c", "v");
             poll_once(&mut put);
             // The response may arrive after the call is dropped.
             drop(put);
         },
-        |store| drop(block_on(store.get("a")).expect("the node leads")),
+        |store| {
+            block_on(store.get("a")).expect("the node leads");
+        },
     ];
     let callers = calls.map(|call| {
         let store = store.clone();
@@ -64,7 +70,9 @@ pub fn a_dropped_batched_call_is_still_processed() {
     let node = manual.run();
     let waiter = spawn({
         let store = store.clone();
-        move || drop(block_on(store.put("a", "v")).expect("the node leads"))
+        move || {
+            block_on(store.put("a", "v")).expect("the node leads");
+        }
     });
     let dropper = spawn(move || {
         let mut put = store.put("b", "v");
@@ -89,8 +97,12 @@ pub fn a_polled_call_can_then_block() {
         spawn(move || {
             let mut put = store.put(key, "v");
             match Pin::new(&mut put).poll(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(response) => drop(response.expect("the node leads")),
-                Poll::Pending => drop(put.wait().expect("the node leads")),
+                Poll::Ready(response) => {
+                    response.expect("the node leads");
+                }
+                Poll::Pending => {
+                    put.wait().expect("the node leads");
+                }
             }
         })
     });

@@ -87,11 +87,12 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> ChannelState<T> {
-    /// Returns the next value, `Some(None)` if the channel is closed, or `None` if it is empty.
-    fn next(&mut self) -> Option<Option<T>> {
+    /// Returns the result of a receive, or `None` if the receiver must wait.
+    fn next(&mut self) -> Option<Result<T, RecvError>> {
         match self.values.pop_front() {
-            None if self.senders > 0 => None,
-            next => Some(next),
+            Some(value) => Some(Ok(value)),
+            None if self.senders == 0 => Some(Err(RecvError)),
+            None => None,
         }
     }
 }
@@ -103,13 +104,13 @@ impl<T: Send + 'static> Receiver<T> {
 
     /// Waits for the next value. Fails if the queue is empty and all senders were dropped.
     pub(crate) fn recv(&self) -> Result<T, RecvError> {
-        self.0.wait(ChannelState::next).ok_or(RecvError)
+        self.0.wait(ChannelState::next)
     }
 
     pub(crate) fn recv_timeout(&self, span: Duration) -> Result<T, RecvTimeoutError> {
         match self.0.wait_until(time::after(span), ChannelState::next) {
-            Some(Some(value)) => Ok(value),
-            Some(None) => Err(RecvTimeoutError::Disconnected),
+            Some(Ok(value)) => Ok(value),
+            Some(Err(RecvError)) => Err(RecvTimeoutError::Disconnected),
             None => Err(RecvTimeoutError::Timeout),
         }
     }

@@ -45,7 +45,7 @@ pub(crate) fn spawn_scoped<'scope>(
     _: &str,
     run: impl FnOnce() + Send + 'scope,
 ) -> std::io::Result<()> {
-    drop(scope.spawn(run));
+    scope.spawn(run);
     Ok(())
 }
 

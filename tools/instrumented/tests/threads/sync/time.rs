@@ -24,10 +24,15 @@ pub(crate) trait Sleeper: Send + Sync {
 
 struct SimulatedTime {
     now: Instant,
-    /// The waiting threads and their deadlines.
-    sleepers: Vec<(Instant, Arc<dyn Sleeper>)>,
+    sleepers: Vec<TimedWait>,
     /// When each thread last read the clock.
     last_reads: BTreeMap<usize, Instant>,
+}
+
+/// A waiting thread and its deadline.
+struct TimedWait {
+    until: Instant,
+    sleeper: Arc<dyn Sleeper>,
 }
 
 impl SimulatedTime {
@@ -81,13 +86,15 @@ pub(super) fn now() -> Instant {
 
 /// Registers a thread that waits for a deadline.
 pub(super) fn enter(until: Instant, sleeper: &Arc<dyn Sleeper>) {
-    TIME.with_borrow_mut(|time| time.sleepers.push((until, Arc::clone(sleeper))));
+    TIME.with_borrow_mut(|time| {
+        time.sleepers.push(TimedWait { until, sleeper: Arc::clone(sleeper) });
+    });
 }
 
 /// Removes a thread that no longer waits.
 pub(super) fn leave(sleeper: &Arc<dyn Sleeper>) {
     TIME.with_borrow_mut(|time| {
-        let place = time.sleepers.iter().position(|(_, other)| Arc::ptr_eq(other, sleeper));
+        let place = time.sleepers.iter().position(|wait| Arc::ptr_eq(&wait.sleeper, sleeper));
         if let Some(place) = place {
             time.sleepers.swap_remove(place);
         }
@@ -99,8 +106,10 @@ pub(crate) fn pass(span: Duration) {
     super::step();
     let due: Vec<_> = TIME.with_borrow_mut(|time| {
         time.now = time.now.after(span);
-        let due = time.sleepers.iter().filter(|(until, _)| *until <= time.now);
-        due.map(|(_, sleeper)| Arc::clone(sleeper)).collect()
+        let due = time.sleepers.iter().filter(|wait| wait.until <= time.now);
+        due.map(|wait| Arc::clone(&wait.sleeper)).collect()
     });
-    due.iter().for_each(|sleeper| sleeper.wake());
+    for sleeper in &due {
+        sleeper.wake();
+    }
 }

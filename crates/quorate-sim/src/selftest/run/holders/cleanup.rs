@@ -25,17 +25,22 @@ pub(super) fn check_cleanup(
     other: &Participant,
 ) -> Result<(), Failure> {
     let wait_timeout = settings.election * 2;
-    let [store, other_store] = [one, other].map(|it| it.store.scoped(HOLDER_SCOPE));
+    let store = one.store.scoped(HOLDER_SCOPE);
+    let other_store = other.store.scoped(HOLDER_SCOPE);
     let session = &one.session;
+
     let lock = cluster.block_on(store.lock("0").acquire(session))?;
     let wait = other_store.lock("0").acquire(&other.session).timeout(wait_timeout);
     expect_timeout(cluster, "the lock", &lock, cluster.block_on(wait)?);
+
     let write = cluster.block_on(store.rw_lock("0").write(session))?;
     let wait = other_store.rw_lock("0").read(&other.session).timeout(wait_timeout);
     expect_timeout(cluster, "the read-write lock", &write, cluster.block_on(wait)?);
+
     let permit = cluster.block_on(store.semaphore("0", 1).acquire(session))?;
     let wait = other_store.semaphore("0", 1).acquire(&other.session).timeout(wait_timeout);
     expect_timeout(cluster, "the semaphore", &permit, cluster.block_on(wait)?);
+
     // Two guards are dropped, and one is released explicitly.
     drop((lock, permit));
     if let Ok(write) = write {
@@ -44,6 +49,7 @@ pub(super) fn check_cleanup(
             released => cluster.fail(format!("REC-12: the release returned {released:?}")),
         }
     }
+
     let left = retry_until_none(cluster, settings, || checks.find_queue_entry())?;
     if let Some(key) = left {
         cluster.fail(format!("REC-10, REC-12: {key} exists without a holder or a waiter"));

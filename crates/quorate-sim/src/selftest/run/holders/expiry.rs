@@ -18,14 +18,22 @@ use quorate::internals::deadline;
 /// A tick is a log entry that replicates the lease clock.
 const CHECKPOINT_ELECTIONS: u32 = 10;
 
-/// The age and the remaining TTL of a lease when all members restart, in election timeouts.
+/// The timing of the lease when all members restart.
 ///
 /// The age is greater than the time by which a restart may set the lease clock back. Otherwise, the
 /// check would not detect a restart that wrongly resets the lease to its full TTL.
-const RESTART_TIMING: (u32, u32) = (2 * CHECKPOINT_ELECTIONS, CHECKPOINT_ELECTIONS);
+const RESTART_TIMING: LeaseTiming =
+    LeaseTiming { age: 2 * CHECKPOINT_ELECTIONS, remaining: CHECKPOINT_ELECTIONS };
 
 /// The maximum number of entries to write until a member needs a snapshot.
 const MAX_ENTRIES: u64 = 400;
+
+/// The age and the remaining TTL of a lease when the leader changes, in election timeouts.
+#[derive(Clone, Copy, Debug)]
+struct LeaseTiming {
+    age: u32,
+    remaining: u32,
+}
 
 /// The way in which the leader changes before the leases expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,9 +47,8 @@ enum LeaderChange {
 }
 
 impl LeaderChange {
-    /// Returns the lease's age and remaining TTL at this change, in election timeouts.
-    fn lease_timing(self) -> (u32, u32) {
-        if self == Self::Restart { RESTART_TIMING } else { (3, 9) }
+    fn lease_timing(self) -> LeaseTiming {
+        if self == Self::Restart { RESTART_TIMING } else { LeaseTiming { age: 3, remaining: 9 } }
     }
 }
 
@@ -64,30 +71,34 @@ pub(super) fn check_expiry(
         _ => LeaderChange::Transfer,
     };
     let absent =
-        (change == LeaderChange::ReturningMember).then(|| find_follower(cluster)).flatten();
+        if change == LeaderChange::ReturningMember { find_follower(cluster) } else { None };
     let absent = absent.filter(|_| can_force_snapshot_transfer(cluster, settings));
     if let Some(absent) = &absent {
-        drop(cluster.crash(absent));
+        let _ = cluster.crash(absent);
     }
+
     let requested_at = cluster.clock().now();
-    let (elapsed, left) = change.lease_timing();
-    grant(cluster, settings.election * (elapsed + left), checks)?;
+    let timing = change.lease_timing();
+    grant(cluster, settings.election * (timing.age + timing.remaining), checks)?;
     if let Some(absent) = &absent {
         write_until_snapshot(cluster, settings)?;
-        drop(cluster.start(absent));
+        let _ = cluster.start(absent);
     }
+
     // Once the cluster has settled, the restarted member's lease clock runs too, whether the member
     // caught up from a snapshot or from entries.
     cluster.run_until(settings.election * RECOVERY_ELECTIONS, Cluster::is_settled)?;
     let checkpoint = settings.election * CHECKPOINT_ELECTIONS;
     let lag = cluster.clock().now().saturating_sub(requested_at).min(checkpoint);
+
     // The log does not contain the time that passes from here on. Only the clocks measure it.
-    cluster.run_for(settings.election * elapsed)?;
+    cluster.run_for(settings.election * timing.age)?;
     let left = cluster.remaining_ttls();
     if change == LeaderChange::Restart {
         restart_all(cluster, settings, &mut rng)?;
         cluster.record_rare_path(RarePath::LeasesSurviveRestart);
     }
+
     let begun = cluster.clock().now();
     let allowed_delay =
         settings.election + if change == LeaderChange::Restart { checkpoint } else { lag };
@@ -97,6 +108,7 @@ pub(super) fn check_expiry(
     if change != LeaderChange::Restart {
         transfer_leadership(cluster, absent);
     }
+
     for (lease, left) in left {
         let until = begun + left + allowed_delay;
         cluster.run_for(until.saturating_sub(cluster.clock().now()))?;
@@ -141,7 +153,8 @@ fn write_until_snapshot(cluster: &Cluster, settings: &RunSettings) -> Result<(),
     };
     for number in 0..settings.snapshot_count * 2 + settings.catchup {
         let put = store.put("much", Bytes::from(number.to_string()));
-        cluster.block_on(put)?.ok();
+        // If a put fails, the member may catch up from the log instead, which is also valid.
+        let _ = cluster.block_on(put)?;
     }
     Ok(())
 }
@@ -152,13 +165,14 @@ fn restart_all(cluster: &Cluster, settings: &RunSettings, rng: &mut SimRng) -> R
     let names: Vec<String> = cluster.names().into_iter().filter(|name| !refuses(name)).collect();
     let is_power = rng.chance(500_000);
     for name in &names {
-        drop(if is_power { cluster.cut_power(name) } else { cluster.crash(name) });
+        let _ = if is_power { cluster.cut_power(name) } else { cluster.crash(name) };
     }
     cluster.run_for(rng.duration(Duration::ZERO, settings.election * 2))?;
     for name in &names {
-        drop(cluster.start(name));
+        let _ = cluster.start(name);
     }
-    cluster.run_until(settings.election * RECOVERY_ELECTIONS, |it| it.leader().is_some())?;
+    cluster
+        .run_until(settings.election * RECOVERY_ELECTIONS, |cluster| cluster.leader().is_some())?;
     Ok(())
 }
 
@@ -175,6 +189,8 @@ fn transfer_leadership(cluster: &Cluster, to: Option<String>) {
         return;
     };
     if let Ok(transfer) = cluster.transfer_leader(&leader, &to) {
-        cluster.spawn(async move { drop(transfer.await) });
+        cluster.spawn(async move {
+            let _ = transfer.await;
+        });
     }
 }

@@ -20,7 +20,8 @@ use crate::selftest::workload::{Endpoint, Endpoints, with_timeout};
 use quorate::Store;
 use quorate::queue::JobState;
 
-/// An undecodable job becomes a dead letter at its next failure.
+/// The settings of the draining workers: an undecodable job becomes a dead letter at its next
+/// failure.
 const LAST_ATTEMPT: ClaimSettings = ClaimSettings {
     max_attempts: 1,
     first_backoff: Duration::ZERO,
@@ -52,11 +53,18 @@ pub(super) fn drain_queues(
         stopped.start(worker);
         handle
     });
+
     let states = [JobState::Delayed, JobState::Ready, JobState::Claimed, JobState::Done];
-    // Each job takes a step with each transition, and its last one when its id is forgotten.
+    // Measures progress: a job counts one step for each state in `states` that it has yet to leave.
+    // A job leaves `Done` when the queue forgets its id.
     let steps_left = || {
-        let ids = |(at, state)| QUEUES.map(|it| (states.len() - at) * ids(checks, it, state).len());
-        states.into_iter().enumerate().flat_map(ids).sum::<usize>()
+        let mut steps = 0;
+        for (position, state) in states.into_iter().enumerate() {
+            for queue in QUEUES {
+                steps += (states.len() - position) * ids(checks, queue, state).len();
+            }
+        }
+        steps
     };
     let mut left = steps_left();
     while left > 0 {
@@ -64,13 +72,18 @@ pub(super) fn drain_queues(
         while steps_left() >= left && cluster.clock().now() < deadline {
             cluster.run_for(settings.heartbeat)?;
         }
-        if std::mem::replace(&mut left, steps_left()) <= left {
-            let jobs = states.map(|state| (state, QUEUES.map(|it| ids(checks, it, state))));
+        let left_before = left;
+        left = steps_left();
+        if left >= left_before {
+            let jobs = states.map(|state| (state, QUEUES.map(|queue| ids(checks, queue, state))));
             cluster.fail(format!("job invariant 7: workers wait, but these jobs stay: {jobs:?}"));
             break;
         }
     }
-    workers.iter().for_each(quorate::role::RoleHandle::stop);
+
+    for worker in &workers {
+        worker.stop();
+    }
     stopped.expect_returned(settings, QUEUES.len(), "job invariant 6: stopping idle workers")?;
     QUEUES.into_iter().try_for_each(|queue| check_dead_letters(cluster, checks, queue, store))
 }
@@ -87,14 +100,18 @@ fn check_dead_letters(
     let listed = cluster.block_on(handle.list(JobState::Dead).limit(1_000))?.unwrap_or_default();
     let counts = cluster.block_on(handle.counts())?;
     if !listed.iter().filter(|job| job.last_error.is_some()).map(|job| &job.id).eq(&expected)
-        || !counts.as_ref().is_ok_and(|it| it.is_empty() && it.dead == expected.len() as u64)
+        || !counts
+            .as_ref()
+            .is_ok_and(|counts| counts.is_empty() && counts.dead == expected.len() as u64)
     {
         cluster.fail(format!(
             "job invariant 3: {queue:?} has {counts:?} and the dead letters {listed:?}, expected \
              {expected:?}"
         ));
     }
-    expected.iter().for_each(|_| cluster.record_rare_path(RarePath::JobDead));
+    for _ in &expected {
+        cluster.record_rare_path(RarePath::JobDead);
+    }
     cluster.failure().map_or(Ok(()), Err)
 }
 
@@ -122,7 +139,8 @@ pub(super) fn check_waiting_consumers(
     finished.expect_returned(settings, 0, "job invariant 3: claiming from an empty queue")?;
     for (number, Participant { store, .. }) in participants.iter().enumerate() {
         let delay = settings.heartbeat * u32::from(number % 2 == 1);
-        drop(cluster.block_on(store.queue(NAME).enqueue(number.to_string()).delay(delay))?);
+        // If the enqueue fails, the check below reports the missing job.
+        let _ = cluster.block_on(store.queue(NAME).enqueue(number.to_string()).delay(delay))?;
         let message = "job invariant 7: claiming jobs that are added one by one";
         finished.expect_returned(settings, number + 1, message)?;
     }
@@ -138,17 +156,21 @@ pub(super) fn check_dropped_claims(
     let mut rng = SimRng::for_component(cluster.seed(), "dropped claims");
     let queue = participant.store.queue("dropped");
     let session = &participant.session;
-    drop(cluster.block_on(queue.enqueue("job"))?);
+    let _ = cluster.block_on(queue.enqueue("job"))?;
+
     for _ in 0..8 {
         let limit = rng.duration(Duration::ZERO, Duration::from_millis(3));
         let claim = with_timeout(&cluster.clock(), limit, queue.claim(session));
         if let Some(Ok(job)) = cluster.block_on(claim)? {
-            drop(cluster.block_on(job.release())?);
+            let _ = cluster.block_on(job.release())?;
         }
     }
+
     let bound = settings.election * RECOVERY_ELECTIONS;
     match cluster.block_on(queue.claim(session).timeout(bound))? {
-        Ok(job) if job.attempt() == 1 => drop(cluster.block_on(job.ack())?),
+        Ok(job) if job.attempt() == 1 => {
+            let _ = cluster.block_on(job.ack())?;
+        }
         other => cluster.fail(format!("job invariant 6: {other:?} follows dropped claims")),
     }
     cluster.failure().map_or(Ok(()), Err)

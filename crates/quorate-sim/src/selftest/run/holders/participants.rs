@@ -22,8 +22,10 @@ use quorate::election::{Election, Leadership};
 pub(super) struct ConcurrentCalls<T> {
     cluster: Cluster,
     all: Arc<Mutex<Vec<T>>>,
-    /// Whether a snapshot has replaced the response to a call, so that the counts show nothing.
-    /// That needs no fault if the leader keeps few entries after its snapshot.
+    /// Whether a call has failed because its member installed a snapshot instead of applying the
+    /// call's entry. The number of results is then not checked.
+    ///
+    /// This can happen without a fault, if the leader keeps few entries after its snapshot.
     is_void: Arc<Mutex<bool>>,
 }
 
@@ -88,12 +90,14 @@ pub(super) fn check_barrier(
     if !cluster.block_on(store.barrier(NAME).hold())?.is_ok_and(|is_created| is_created) {
         cluster.fail("REC-37: a new barrier could not be held without a fault");
     }
+
     let passed = ConcurrentCalls::new(cluster);
     for Participant { store, .. } in participants {
         passed.start(store.barrier(NAME).pass());
     }
     passed.expect_returned(settings, 0, "REC-37: waiting for a held barrier")?;
-    drop(cluster.block_on(store.barrier(NAME).release())?);
+    // If the release fails, the check below reports the waiting calls.
+    let _ = cluster.block_on(store.barrier(NAME).release())?;
     passed.expect_returned(settings, participants.len(), "REC-37: waiting for a released barrier")
 }
 
@@ -119,6 +123,7 @@ pub(super) fn check_double_barrier(
         0,
         "REC-38: entering a double barrier without the last participant",
     )?;
+
     entered.start(last.double_barrier(NAME, count).enter(session));
     entered.expect_returned(
         settings,
@@ -128,9 +133,10 @@ pub(super) fn check_double_barrier(
     if entered.is_void() {
         return Ok(());
     }
+
     let left = ConcurrentCalls::new(cluster);
     let mut all = entered.take();
-    let one = all.pop();
+    let last_guard = all.pop();
     for entered in all {
         left.start(entered.leave());
     }
@@ -139,7 +145,9 @@ pub(super) fn check_double_barrier(
         0,
         "REC-38: leaving a double barrier without the last participant",
     )?;
-    one.map(BarrierGuard::leave).into_iter().for_each(|leave| left.start(leave));
+    if let Some(last_guard) = last_guard {
+        left.start(BarrierGuard::leave(last_guard));
+    }
     left.expect_returned(settings, count, "REC-38: leaving a double barrier with all participants")
 }
 
@@ -162,10 +170,14 @@ pub(super) fn check_priority(
         1,
         "REC-16: campaigning with priority while another candidate leads",
     )?;
+
     for expected in ["first", "preferred", "usual"] {
         let Some(leadership) = elected.take().pop() else { break };
         let leader = cluster.block_on(other.store.election(NAME).leader())?.ok().flatten();
-        if leader.as_ref().is_none_or(|it| it.value != expected || it.token != leadership.token()) {
+        if leader
+            .as_ref()
+            .is_none_or(|leader| leader.value != expected || leader.token != leadership.token())
+        {
             cluster.fail(format!("REC-22: the leader is {leader:?} (expected {expected:?})"));
         }
         check_outranked(cluster, settings, &leadership, expected == "first")?;
@@ -211,7 +223,7 @@ fn check_observed(
     election: &Election,
 ) -> Result<(), Failure> {
     let leadership = match cluster.block_on(election.leader())? {
-        Ok(leader) => leader.map(|it| (it.token, it.value)),
+        Ok(leader) => leader.map(|leader| (leader.token, leader.value)),
         Err(error) => {
             cluster.fail(format!("REC-22: reading the leader failed without a fault: {error}"));
             return Ok(());
@@ -221,7 +233,9 @@ fn check_observed(
     let unseen = retry_until_none(cluster, settings, || {
         checks.find_lagging_observer(&directory, &leadership)
     })?;
-    unseen.into_iter().for_each(|message| cluster.fail(message));
+    if let Some(message) = unseen {
+        cluster.fail(message);
+    }
     Ok(())
 }
 

@@ -28,7 +28,8 @@ impl Holder {
     pub(super) async fn use_barrier(&mut self, held: &mut HeldSession) {
         if self.rng.chance(500_000) {
             held.has_waited = true;
-            return self.use_double_barrier(held).await;
+            self.use_double_barrier(held).await;
+            return;
         }
         let name = QueueName::reserved("barrier", &self.rng.below(BARRIERS_PER_KIND).to_string());
         let name = [&name.directory()[..], b"held"].concat().into();
@@ -47,7 +48,7 @@ impl Holder {
         let Ok(is_created) = hold.timeout(self.workload.timeout).await else { return };
         if is_created {
             // The call has created the key, so the key did not exist at that moment.
-            self.checks.was_absent(name, since);
+            self.checks.check_was_absent(name, since);
         }
     }
 
@@ -59,7 +60,7 @@ impl Holder {
         let since = self.checks.newest();
         let released = barrier_handle(member, name).release().timeout(self.workload.timeout).await;
         if released.is_ok() {
-            self.checks.was_absent(name, since);
+            self.checks.check_was_absent(name, since);
         }
     }
 
@@ -74,7 +75,7 @@ impl Holder {
             with_timeout(&self.cluster.clock(), limit, barrier_handle(member, name).pass()).await;
         drop(waiting);
         match passed {
-            Some(Ok(())) => self.checks.was_absent(name, since),
+            Some(Ok(())) => self.checks.check_was_absent(name, since),
             None if !gives_up => {
                 let name = name.escape_ascii();
                 self.cluster.fail(format!("REC-37: a client still waits at barrier {name}"));
@@ -99,15 +100,20 @@ impl Holder {
         let enter = store.double_barrier(number.to_string(), count).enter(&held.session);
         let entered = match with_timeout(&self.cluster.clock(), limit, enter).await {
             Some(Ok(entered)) => Arc::new(entered),
-            Some(Err(error)) => return self.check_error(held, &error),
+            Some(Err(error)) => {
+                self.check_error(held, &error);
+                return;
+            }
             None => return,
         };
         self.note(|| format!("has entered {name:?}: {entered:?}"));
+
         let holder = held.holder();
         let shared_guard: Arc<dyn Guard> = Arc::<BarrierGuard>::clone(&entered);
         let round = self.checks.check_entered(&name, count, holder, &shared_guard);
         drop(shared_guard);
         let Some(round) = round else { return };
+
         let ttl = held.session.ttl();
         match self.rng.below(4) {
             0 => self.pause_process(held, ttl).await,
@@ -115,16 +121,21 @@ impl Holder {
             _ => self.pause(ttl / 2).await,
         }
         self.checks.check_conflicts();
+
         if self.rng.chance(150_000) {
             held.has_leaked_key = true;
-            return self.leaked.push(entered);
+            self.leaked.push(entered);
+            return;
         }
         let Ok(entered) = Arc::try_unwrap(entered) else {
-            return self.cluster.fail("the guard of a double barrier is still in use");
+            self.cluster.fail("the guard of a double barrier is still in use");
+            return;
         };
         if self.rng.chance(150_000) {
-            return drop(entered);
+            drop(entered);
+            return;
         }
+
         let leave = entered.leave();
         match with_timeout(&self.cluster.clock(), MAX_WAIT, leave).await {
             Some(Ok(was_in)) => {

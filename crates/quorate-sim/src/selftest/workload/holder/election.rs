@@ -60,17 +60,18 @@ impl LeaderWork {
         for value in std::mem::take(&mut self.values) {
             self.check(leadership);
             let token = leadership.token();
-            self.checks
-                .record(|it| it.wait_queues.begin_write(&self.name, mode, token, value.clone()));
+            self.checks.record(|records| {
+                records.wait_queues.begin_write(&self.name, mode, token, value.clone());
+            });
             let put = Op::put(self.name.fenced_key(), value.clone());
             let done = leadership.store().txn().then(put).timeout(self.timeout).await;
             let outcome = match done {
                 Ok(done) => Some(done.succeeded()),
                 Err(error) => (!error.is_unknown()).then_some(false),
             };
-            outcome.into_iter().for_each(|outcome| {
-                self.checks.record(|it| it.wait_queues.end_write(&value, outcome));
-            });
+            if let Some(written) = outcome {
+                self.checks.record(|records| records.wait_queues.end_write(&value, written));
+            }
             self.check(leadership);
             let duration = self.rng.duration(Duration::ZERO, self.timeout);
             self.cluster.clock().sleep(duration).await;
@@ -109,6 +110,7 @@ impl Holder {
             timeout: self.workload.timeout,
             is_finished: Arc::default(),
         };
+
         let is_finished = Arc::clone(&work.is_finished);
         let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 3);
         let run = leadership.run(async move |leadership: &Leadership| work.run(leadership).await);
@@ -155,6 +157,7 @@ impl Holder {
         let key = guard.key().clone();
         let token = guard.token();
         self.note(|| format!("leaves the leadership {token} to another client"));
+
         let is_released = self.rng.chance(200_000);
         self.shared.abandoned.lock().push(AbandonedLeadership {
             name,
@@ -211,6 +214,7 @@ impl Holder {
             let since = self.checks.newest();
             let observe = election.observe().timeout(self.workload.timeout);
             let Ok(observer) = observe.await else { continue };
+
             let client = self.number;
             let seen = ObserverHistory::new(name.directory(), since);
             self.checks.record(|records| records.observers.insert(client, seen));
@@ -238,7 +242,8 @@ impl Holder {
                     None
                 }
                 Some(Some(Ok(_))) => {
-                    return self.cluster.fail("an observer returns an unknown event");
+                    self.cluster.fail("an observer returns an unknown event");
+                    return;
                 }
                 Some(Some(Err(_)) | None) | None => return,
             };

@@ -51,20 +51,27 @@ impl Holder {
             }
         };
         let Some(guard) = granted else { return };
+
         let GuardRequest { name, scope, mode, .. } = request;
         let key = [scope.as_bytes(), guard.key()].concat();
-        let guard = Arc::new(guard);
+        let mut guard = Arc::new(guard);
         self.note(|| format!("holds {name:?} ({mode:?}) with token {}", guard.token()));
         let holder = held.holder();
         let shared_guard: Arc<dyn Guard> = Arc::<QueueGuard>::clone(&guard);
         self.checks.check_acquired(&name, mode, &key, holder, &shared_guard);
         drop(shared_guard);
+
         let runs_work = matches!(*guard, QueueGuard::Lead(_)) && self.rng.chance(300_000);
-        let guard = match if runs_work { Arc::try_unwrap(guard) } else { Err(guard) } {
-            Ok(QueueGuard::Lead(leadership)) => return self.run_work(held, name, leadership).await,
-            Ok(other) => Arc::new(other),
-            Err(guard) => guard,
-        };
+        if runs_work {
+            match Arc::try_unwrap(guard) {
+                Ok(QueueGuard::Lead(leadership)) => {
+                    self.run_work(held, name, leadership).await;
+                    return;
+                }
+                Ok(other) => guard = Arc::new(other),
+                Err(shared) => guard = shared,
+            }
+        }
         self.use_guard(held, HeldGuard::new(name, scope, mode, guard)).await;
     }
 
@@ -89,7 +96,8 @@ impl Holder {
     pub(super) async fn use_guard(&mut self, held: &mut HeldSession, mut guarded: HeldGuard) {
         let ttl = held.session.ttl();
         for _ in 0..self.rng.below(6) {
-            if self.check_guard(held, &mut guarded) && self.rng.chance(500_000) {
+            let is_lost = self.check_guard(held, &mut guarded);
+            if is_lost && self.rng.chance(500_000) {
                 break;
             }
             match self.rng.below(7) {
@@ -130,15 +138,17 @@ impl Holder {
         let value = Bytes::from(format!("{token} {}", self.value()));
         let was_known_lost = guarded.guard.is_lost();
         let HeldGuard { name, mode, .. } = guarded;
-        self.checks.record(|it| it.wait_queues.begin_write(name, *mode, token, value.clone()));
+        self.checks
+            .record(|records| records.wait_queues.begin_write(name, *mode, token, value.clone()));
         let put = guarded.guard.store().put(guarded.name.fenced_key(), value.clone());
         let (outcome, is_lost) = match put.timeout(self.workload.timeout).await {
             Ok(_) => (Some(true), false),
             Err(error) => ((!error.is_unknown()).then_some(false), error.is_lost()),
         };
         if let Some(written) = outcome {
-            self.checks.record(|it| it.wait_queues.end_write(&value, written));
+            self.checks.record(|records| records.wait_queues.end_write(&value, written));
         }
+
         if !was_known_lost && is_lost {
             self.cluster.record_rare_path(RarePath::GuardLostInTxn);
         }
@@ -151,7 +161,7 @@ impl Holder {
     async fn proclaim(&mut self, guarded: &HeldGuard) {
         let value = self.value();
         if let QueueGuard::Lead(leadership) = &*guarded.guard {
-            drop(leadership.proclaim(value).timeout(self.workload.timeout).await);
+            let _ = leadership.proclaim(value).timeout(self.workload.timeout).await;
         }
     }
 
@@ -166,7 +176,8 @@ impl Holder {
         if woken.is_none() && self.is_wake_late(held) {
             self.cluster.fail(format!("REC-2: the loss of {:?} was not reported", guarded.guard));
         }
-        if !self.check_guard(held, guarded) && woken.is_some() {
+        let is_lost = self.check_guard(held, guarded);
+        if woken.is_some() && !is_lost {
             self.cluster.fail("REC-2: a guard was reported as lost, but is not");
         }
     }
@@ -185,7 +196,8 @@ impl Holder {
         let HeldGuard { name, scope, guard, was_lost, .. } = guarded;
         self.note(|| format!("stops using {}", guard.token()));
         let Ok(guard) = Arc::try_unwrap(guard) else {
-            return self.cluster.fail("a guard is still in use");
+            self.cluster.fail("a guard is still in use");
+            return;
         };
         match self.rng.below(6) {
             0 if matches!(guard, QueueGuard::Lead(_)) && self.rng.chance(700_000) => {
@@ -202,7 +214,7 @@ impl Holder {
                 let may_end_early = self.checks.leases.lock().may_end_early(held.session.lease());
                 let is_own = !held.has_resumed;
                 let still_held = is_own && !may_end_early && !self.check_session(held) && !was_lost;
-                if still_held && released.is_ok_and(|held| !held) {
+                if still_held && released.is_ok_and(|was_held| !was_held) {
                     self.cluster.fail("REC-12: the release of a held lock returned false");
                 }
             }

@@ -14,8 +14,8 @@ use super::{Endpoint, HeldSession, Holder, SharedByHolders};
 use crate::check::jobs::{EnqueueOutcome, UNDECODABLE};
 use crate::coverage::RarePath;
 use crate::selftest::workload::jobs::{
-    ClaimSettings, HeldJob, JobHandler, QUEUES, SimQueue, draw_enqueue, enqueue_outcome, into_job,
-    with_settings,
+    ClaimSettings, DrawnEnqueue, HeldJob, JobHandler, QUEUES, SimQueue, draw_enqueue,
+    enqueue_outcome, into_job, with_settings,
 };
 use crate::selftest::workload::waker::with_timeout;
 use quorate::queue::{Job, JobState};
@@ -24,20 +24,25 @@ use quorate::{Error, KeyRange, Op, Result};
 type ClaimCall = Pin<Box<dyn Future<Output = Result<Option<Job>>> + Send>>;
 
 /// Marks a client as waiting at a queue or barrier. Dropping the value removes the mark.
-pub(super) struct WaitingClient(Arc<SharedByHolders>, Bytes);
+pub(super) struct WaitingClient {
+    shared: Arc<SharedByHolders>,
+    /// The directory of the queue, or the key of the barrier.
+    waits_at: Bytes,
+}
 
 impl WaitingClient {
-    pub(super) fn new(shared: &Arc<SharedByHolders>, queue: &Bytes) -> Self {
-        shared.waiting.lock().push(queue.clone());
-        Self(Arc::clone(shared), queue.clone())
+    pub(super) fn new(shared: &Arc<SharedByHolders>, waits_at: &Bytes) -> Self {
+        shared.waiting.lock().push(waits_at.clone());
+        Self { shared: Arc::clone(shared), waits_at: waits_at.clone() }
     }
 }
 
 impl Drop for WaitingClient {
     fn drop(&mut self) {
-        let mut waiting = self.0.waiting.lock();
-        let member = waiting.iter().position(|queue| *queue == self.1);
-        member.into_iter().for_each(|member| drop(waiting.swap_remove(member)));
+        let mut waiting = self.shared.waiting.lock();
+        if let Some(position) = waiting.iter().position(|name| *name == self.waits_at) {
+            waiting.swap_remove(position);
+        }
     }
 }
 
@@ -63,7 +68,7 @@ impl Holder {
             };
             let (Some(name), Some(member)) = (name, self.draw_endpoint()) else { continue };
             match QUEUES.into_iter().find(|queue| queue.directory() == name) {
-                // A further job would hide that a waiting client was not woken.
+                // Add no job while one is ready, because a new job would hide a missed wake-up.
                 Some(_) if clock.now() > self.workload.until && self.has_ready_job(&name) => {}
                 Some(queue) if self.rng.chance(700_000) => self.enqueue(&member, queue).await,
                 Some(queue) => self.enqueue_in_txn(&member, queue).await,
@@ -74,7 +79,8 @@ impl Holder {
 
     async fn enqueue(&mut self, member: &Endpoint, queue: SimQueue) {
         let value = self.job_value();
-        let (call, _) = draw_enqueue(&self.checks, &mut self.rng, &member.store, queue, &value);
+        let DrawnEnqueue { call, .. } =
+            draw_enqueue(&self.checks, &mut self.rng, &member.store, queue, &value);
         let result = call.timeout(self.workload.timeout).await;
         let outcome = enqueue_outcome(&result, |response| {
             if response.is_duplicate {
@@ -86,7 +92,7 @@ impl Holder {
         if result.is_err_and(|error| error.to_string().contains("max_len")) {
             self.cluster.record_rare_path(RarePath::QueueFull);
         }
-        self.checks.record(|it| it.jobs.end_enqueue(&value, outcome));
+        self.checks.record(|records| records.jobs.end_enqueue(&value, outcome));
     }
 
     /// Enqueues up to four jobs and puts a key, which can take several entries.
@@ -96,11 +102,12 @@ impl Holder {
         for number in 0..=self.rng.below(4) {
             let queue = if number < 2 { first } else { self.draw_queue() };
             let value = self.job_value();
-            let (call, has_id) =
+            let DrawnEnqueue { call, has_id } =
                 draw_enqueue(&self.checks, &mut self.rng, &member.store, queue, &value);
             ops.insert(self.rng.position(ops.len() + 1), Op::from(call));
             jobs.push((value, has_id));
         }
+
         let result = member.store.txn().then(ops).timeout(self.workload.timeout).await;
         for (value, has_id) in jobs {
             // A job with an id may be a duplicate.
@@ -108,7 +115,7 @@ impl Holder {
                 let added = EnqueueOutcome::Added(response.header.revision, None);
                 if has_id { EnqueueOutcome::Unknown } else { added }
             });
-            self.checks.record(|it| it.jobs.end_enqueue(&value, outcome));
+            self.checks.record(|records| records.jobs.end_enqueue(&value, outcome));
         }
     }
 
@@ -157,6 +164,7 @@ impl Holder {
                 with_settings!(queue.try_claim(&held.session), settings).timeout(handler.timeout),
             )
         };
+
         let limit = match self.rng.below(4) {
             // The call is often dropped while its write is pending.
             0 => {
@@ -166,6 +174,7 @@ impl Holder {
             1 => self.rng.duration(Duration::ZERO, self.workload.max_session_time),
             _ => MAX_WAIT,
         };
+
         // The producer (`produce`) eventually enqueues a job.
         let waiting = WaitingClient::new(&self.shared, &handler.queue.directory());
         let result = with_timeout(&clock, limit, call).await;
@@ -203,14 +212,16 @@ impl Holder {
                 _ => {}
             }
         }
+
         if self.rng.chance(150_000) {
             // The job fails if it still has its claim when this client ends.
             handler.give_up(&job.0, "leaked");
             held.has_leaked_key = true;
-            return self.leaked.push(job);
+            self.leaked.push(job);
+            return;
         }
         // After an error, dropping the job lets it fail.
-        drop(handler.finish(&into_job(job), &mut self.rng).await);
+        let _ = handler.finish(&into_job(job), &mut self.rng).await;
     }
 
     /// Runs one worker after the other. Each one is stopped gracefully, or dropped.
@@ -254,15 +265,22 @@ impl Holder {
             let list = queue.list(states[self.rng.position(states.len())]).timeout(timeout);
             let listed = list.await.unwrap_or_default();
             let id = self.rng.pick(&listed).map_or("id/0".to_owned(), |job| job.id.clone());
+
             match self.rng.below(20) {
-                0 => drop(queue.clear().timeout(timeout).await),
-                1..6 => drop(queue.cancel(id).timeout(timeout).await),
-                6..12 => drop(queue.retry(id).timeout(timeout).await),
+                0 => {
+                    let _ = queue.clear().timeout(timeout).await;
+                }
+                1..6 => {
+                    let _ = queue.cancel(id).timeout(timeout).await;
+                }
+                6..12 => {
+                    let _ = queue.retry(id).timeout(timeout).await;
+                }
                 12..15 => self.write_job_key(&member, drawn, &id).await,
                 _ => {
                     let ranges = [Bytes::from("j/"), "j/inner/".into(), drawn.directory()];
                     let range = KeyRange::prefix(ranges[self.rng.position(ranges.len())].clone());
-                    drop(member.store.delete(range).prev_values().timeout(timeout).await);
+                    let _ = member.store.delete(range).prev_values().timeout(timeout).await;
                 }
             }
         }

@@ -35,14 +35,16 @@ macro_rules! start_request {
     ($lock:expr, $try:ident, $wait:ident) => {{
         let lock = $lock;
         Box::new(move |session: &Session, _: String, wait_limit: WaitLimit| match wait_limit {
-            WaitLimit::Try(limit) => {
-                into_guard_call(lock.$try(session).timeout(limit), |it| it.map(QueueGuard::Lock))
-            }
+            WaitLimit::Try(limit) => into_guard_call(lock.$try(session).timeout(limit), |guard| {
+                guard.map(QueueGuard::Lock)
+            }),
             WaitLimit::Timeout(limit) => {
-                into_guard_call(lock.$wait(session).timeout(limit), |it| Some(QueueGuard::Lock(it)))
+                into_guard_call(lock.$wait(session).timeout(limit), |guard| {
+                    Some(QueueGuard::Lock(guard))
+                })
             }
             WaitLimit::Wait => {
-                into_guard_call(lock.$wait(session), |it| Some(QueueGuard::Lock(it)))
+                into_guard_call(lock.$wait(session), |guard| Some(QueueGuard::Lock(guard)))
             }
         })
     }};
@@ -111,8 +113,8 @@ impl GuardRequest {
                 let priority = u32::try_from(rng.below(6).saturating_sub(3)).unwrap_or_default();
                 let election = election.priority(priority);
                 let start = move |session: &Session, value: String, _: WaitLimit| {
-                    into_guard_call(election.campaign(session, value), |it| {
-                        Some(QueueGuard::Lead(it))
+                    into_guard_call(election.campaign(session, value), |leadership| {
+                        Some(QueueGuard::Lead(leadership))
                     })
                 };
                 Self::new(name, scope, HoldMode::Exclusive, Box::new(start))
@@ -164,12 +166,14 @@ impl Holder {
         request: &GuardRequest,
     ) -> Acquisition {
         let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 2);
-        let (wait_limit, value) = match self.rng.below(5) {
-            0 => (WaitLimit::Try(self.workload.timeout), self.value()),
-            1 => (WaitLimit::Timeout(limit), self.value()),
-            _ => (WaitLimit::Wait, self.value()),
+        let wait_limit = match self.rng.below(5) {
+            0 => WaitLimit::Try(self.workload.timeout),
+            1 => WaitLimit::Timeout(limit),
+            _ => WaitLimit::Wait,
         };
+        let value = self.value();
         let call = (request.start)(&held.session, value, wait_limit);
+
         let gives_up = self.rng.chance(250_000);
         let limit = if gives_up { limit } else { MAX_WAIT };
         match with_timeout(&self.cluster.clock(), limit, call).await {

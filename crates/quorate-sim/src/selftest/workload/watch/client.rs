@@ -130,6 +130,7 @@ impl WatchClient {
         match &mut self.source {
             WatchSource::One(watcher) => watcher.canceller().cancel(),
             WatchSource::Set { set, .. } => {
+                // Only the first of two calls may find the watcher.
                 if !set.cancel(active.name) || set.cancel(active.name) {
                     cluster.fail(format!("WAT-8: {} was not cancelled exactly once", active.name));
                 }
@@ -144,7 +145,9 @@ impl WatchClient {
     pub(super) fn request_progress(&mut self, cluster: &Cluster, watch_checks: &WatchChecks) {
         match &mut self.source {
             WatchSource::One(watcher) => {
-                self.watchers.iter().for_each(|active| watch_checks.requested(cluster, active.id));
+                for active in &self.watchers {
+                    watch_checks.requested(cluster, active.id);
+                }
                 watcher.request_progress();
             }
             WatchSource::Set { set, id, is_requested } => {
@@ -218,8 +221,9 @@ impl WatchSource {
             Self::One(watcher) => {
                 let name = watcher.id();
                 let update = Pin::new(watcher).poll_next(context);
-                update
-                    .map(|update| update.map(|it| it.map(|batch| WatchUpdate::Batch(name, batch))))
+                update.map(|update| {
+                    update.map(|result| result.map(|batch| WatchUpdate::Batch(name, batch)))
+                })
             }
             Self::Set { set, .. } => Pin::new(set).poll_next(context),
         }

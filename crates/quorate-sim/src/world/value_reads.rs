@@ -1,0 +1,86 @@
+//! Reads values from the history files of a member.
+
+use std::mem::take;
+use std::ops::Range;
+use std::time::Duration;
+
+use super::context::Context;
+use super::events::ProcessEvent;
+use super::fault_state::FaultState;
+use super::machines::Machines;
+use crate::coverage::RarePath;
+use quorate::internals::{Input, Output, ReplicaInput};
+
+/// The duration of a read from a healthy disk.
+const READ_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::from_micros(500);
+
+/// Does the work of the threads of a node that read values.
+pub(super) struct ValueHandler<'a> {
+    pub(super) cx: &'a mut Context,
+    pub(super) machines: &'a mut Machines,
+    pub(super) faults: &'a FaultState,
+}
+
+impl ValueHandler<'_> {
+    /// Schedules the end of each read of values that the last iteration has requested.
+    pub(super) fn start_reads(&mut self, position: usize) {
+        let Some(running) = self.machines.running_mut(position) else { return };
+        for _ in 0..take(&mut running.queues.new_value_reads) {
+            let latency = self.draw_latency(position);
+            self.machines.schedule(self.cx, position, latency, ProcessEvent::ValuesRead);
+        }
+    }
+
+    /// Returns the duration of a read. While faults occur, a few reads take much longer than usual.
+    fn draw_latency(&mut self, position: usize) -> Duration {
+        let node = &self.machines[position];
+        let mut longest = READ_LATENCY.end;
+        if self.faults.is_enabled && self.faults.rates.kinds().next().is_some() {
+            match self.cx.rng.below(300) {
+                0 => longest = node.settings.election_timeout * 2,
+                1..20 => longest = node.settings.election_timeout / 10,
+                _ => {}
+            }
+        }
+        self.cx.draw_latency(READ_LATENCY.start..longest).saturating_add(node.disk_delay)
+    }
+
+    /// Completes a random read of values, or the oldest one in a script.
+    ///
+    /// If the process is paused or the disk is stalled, the read completes later.
+    pub(super) fn on_read_done(&mut self, position: usize) {
+        let node = &mut self.machines[position];
+        let blocked_until = node.blocked_until();
+        if self.cx.now < blocked_until {
+            self.machines.schedule_at(self.cx, position, blocked_until, ProcessEvent::ValuesRead);
+            return;
+        }
+        let Some(running) = node.running_mut() else { return };
+        let reads = &mut running.queues.value_reads;
+        if reads.is_empty() {
+            return;
+        }
+
+        let index = if self.cx.is_manual { 0 } else { self.cx.rng.position(reads.len()) };
+        let read = reads.remove(index);
+        let Output::ReadValues(read) = read else { unreachable!("the queue has only reads") };
+        let report = read.run();
+        let error = match &report {
+            Input::Replica(ReplicaInput::ValuesRead { result: Err(error), .. }) => {
+                Some(error.to_string())
+            }
+            _ => None,
+        };
+        running.backend.mailbox.push_report(report);
+
+        if let Some(error) = error {
+            self.cx.coverage.hit(RarePath::ValuesUnread);
+            if !node.may_fail_reads {
+                self.cx.fail(format!("{} loses a value on an intact disk: {error}", node.name));
+            }
+        } else {
+            self.cx.coverage.hit(RarePath::ValuesRead);
+        }
+        self.machines.schedule_iteration(self.cx, position);
+    }
+}

@@ -67,7 +67,12 @@ impl SeededSite {
         let records = Arc::clone(&self.records);
         records.lock().push(address);
         let lookup = Arc::new(move |_: &str| Ok(records.lock().clone()));
-        let config = config(name, self.dir.path(), &inner);
+        // In each half of an election timeout, every replica probes every address of the seed. Each
+        // probe and each answer needs a TLS handshake, which is slow in an unoptimized build. With
+        // the short timeout of the other tests, the handshakes overload a slow processor.
+        let config = config(name, self.dir.path(), &inner)
+            .heartbeat_interval(Duration::from_millis(100))
+            .election_timeout(Duration::from_secs(1));
         let transport = TransportWithLookup { inner, tls, lookup };
         let node = Node::open(config.seeds([SEED]), transport).wait().unwrap();
         SeededReplica { node, address, log, _runtime: runtime }

@@ -50,12 +50,11 @@ pub(super) const PROTECTIONS: [&str; 14] = [
 ];
 
 /// The supported settings for which a number in the YAML file means nanoseconds, as in Go.
-pub(super) const DURATIONS: [&str; 6] = [
+pub(super) const DURATIONS: [&str; 5] = [
     "corrupt-check-time",
     "grpc-keepalive-interval",
     "grpc-keepalive-timeout",
     "scrub-interval",
-    "max-format",
     "watch-progress-notify-interval",
 ];
 

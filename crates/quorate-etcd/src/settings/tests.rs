@@ -38,6 +38,19 @@ fn assert_config(flags: &str, expected: &[&str]) {
     }
 }
 
+/// The YAML file gives a unit only to the numbers of settings that are durations.
+#[test]
+fn a_setting_that_is_a_number_is_the_same_number_in_the_yaml_file() {
+    let numbers = SERVER.iter().filter(|setting| {
+        matches!(setting.support, table::Support::Supported(_))
+            && setting.default.parse::<u64>().is_ok_and(|number| number > 0)
+    });
+    for setting in numbers {
+        let values = read_yaml(&format!("{}: {}", setting.name, setting.default), "").unwrap();
+        assert_eq!(values.text(setting.name), setting.default, "{}", setting.name);
+    }
+}
+
 #[test]
 fn no_command_has_a_setting_twice() {
     for table in [SERVER, GATEWAY, RESTORE] {
